@@ -113,7 +113,7 @@ class Unauthenticated(RaftkvError):
 
 
 class PermissionDenied(RaftkvError):
-    """The user's roles don't allow the request. ``extra["permission"]`` is the permission that is missing."""
+    """The user's roles don't allow the request. ``extra["permission"]``, if present, says what is missing."""
 
     status = 403
     code = "permission_denied"
@@ -201,9 +201,10 @@ class RevisionCompacted(RaftkvError):
 
 
 class ConditionFailed(RaftkvError):
-    """The condition of a put or delete doesn't hold, so nothing was changed.
+    """The condition of a write doesn't hold, so nothing was changed.
 
-    ``extra["mod_revision"]`` is the revision of the key's last write, or 0 if the key doesn't exist.
+    For a put or delete, ``extra["mod_revision"]`` is the revision of the key's last write, or 0 if the key
+    doesn't exist.
     """
 
     status = 412
@@ -400,7 +401,7 @@ class LeaseExists(RaftkvError):
 
 
 class LockHeld(RaftkvError):
-    """Another client holds the lock. ``extra["holder"]`` has its lease, fencing token and value."""
+    """Another client holds the lock. ``extra["holder"]`` has its lease, fencing token and value, if known."""
 
     status = 409
     code = "lock_held"
@@ -523,8 +524,8 @@ class FatalNodeError(Exception):
 
         Args:
             message: The reason, and what to do.
-            exit_code: The exit status of ``raftkv serve``, as in sysexits: 65 for corrupt data, 70 for a
-                broken invariant, 73 for an unusable data directory, 74 for a failed disk, and 78 for a
+            exit_code: The exit status of ``raftkv serve``, as in sysexits, such as 65 for corrupt data, 70
+                for a broken invariant, 73 for an unusable data directory, 74 for a failed disk, or 78 for a
                 configuration error.
         """
         super().__init__(message)

@@ -278,7 +278,8 @@ def reserve_ports(count: int) -> list[int]:
     """Reserve ``count`` consecutive free client ports whose peer ports are also free.
 
     Another process could choose the same port before it is bound. To prevent that, reservations are recorded
-    in a file shared by all of this user's processes. A reservation expires when its process exits.
+    in a file shared by all of this user's processes. A reservation expires when its process exits, or has
+    reserved many more ports (``_MAX_RETAINED_RESERVATIONS``).
     """
     import fcntl  # noqa: PLC0415 - the CLI also imports this module on Windows, which has no fcntl
 

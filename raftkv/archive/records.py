@@ -57,7 +57,7 @@ class RangeGap(NamedTuple):
     start: bytes
     end: bytes
     until_revision: int
-    # The time of ``until_revision``.
+    # The time of ``until_revision``, or a later time if the gap has been shortened.
     wall_ms: int
     # Whether only changes of leased keys were evicted. If so, all past values without a lease are still
     # known, but it is unknown whether a key was leased or absent at other times.

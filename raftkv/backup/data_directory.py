@@ -45,7 +45,8 @@ def restore(
 ) -> dict[str, Any]:
     """Restore a backup into the data directory of one initial member of a new cluster.
 
-    Call this for each member. Only ``data_dir`` and ``node_id`` may differ. Requires Linux or macOS.
+    Call this for each member, with its own ``data_dir`` and ``node_id`` but otherwise the same settings.
+    Requires Linux or macOS.
 
     Args:
         source: The path or S3 URL of a backup file, or of a continuous backup.
@@ -56,12 +57,12 @@ def restore(
         moment: The timezone-aware time to restore from a continuous backup. Defaults to the latest.
         bump_revision: How many revisions to skip: more than were used since the backup. If None, the first
             revision is derived from the clock.
-        dry_run: Whether to check everything without writing.
+        dry_run: Whether to only check the arguments and the group's snapshot, leaving ``data_dir`` unchanged.
         progress: A callback for progress updates.
 
     Returns:
-        The ``checksum`` of the node's data, which must be the same on all members, the first ``revision``,
-        and a description of the ``backup``.
+        The ``checksum`` of the node's data (None in a dry run), which must be the same on all members, the
+        first ``revision``, and a description of the ``backup``.
 
     Raises:
         BackupError: The backup is corrupt, the directory isn't empty, or an argument is invalid.

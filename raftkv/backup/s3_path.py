@@ -21,7 +21,7 @@ from raftkv.backup.store_errors import is_missing_object, translate_store_errors
 class S3Path:
     """An object or a directory (key prefix) in an S3 bucket, with a subset of ``Path``'s methods.
 
-    All methods raise ``BackupError`` if the store can't be used.
+    Except for ``is_dir``, methods that access the store raise ``BackupError`` if it can't be used.
     """
 
     bucket: str

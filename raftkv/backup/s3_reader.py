@@ -23,9 +23,9 @@ CHUNK_BYTES = 16 << 10
 class S3Reader(io.RawIOBase):
     """A seekable reader for one version of an object. The constructor and reads may raise ``BackupError``.
 
-    A single response is streamed for as long as possible. After a seek or a broken connection, a range
-    request fetches the rest of the object. If the server doesn't support ranges, the bytes before the offset
-    are downloaded and discarded.
+    A single response is streamed for as long as possible. After a broken connection, or a seek to an earlier
+    chunk or far ahead, a range request fetches the rest of the object. If the server doesn't support ranges,
+    the bytes before the offset are downloaded and discarded.
     """
 
     def __init__(self, url: str, store: ObjectStore, object_name: str) -> None:

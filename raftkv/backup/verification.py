@@ -31,8 +31,9 @@ def verify(
     Args:
         source: The path or S3 URL of a backup file or a continuous backup, or a node's snapshot.
         moment: The timezone-aware time to verify in a continuous backup. Defaults to the latest.
-        trial_restore: Whether to also restore the backup to a temporary cluster, and compare all keys. The
-            nodes run in this process on a separate event loop, and need the "server" extra.
+        trial_restore: Whether to also restore the backup to a temporary cluster, and compare all keys that
+            have no lease. The nodes run in this process on a separate event loop, and need the "server"
+            extra.
         progress: A callback for progress updates.
 
     Returns:

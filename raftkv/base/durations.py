@@ -46,8 +46,8 @@ def to_seconds(duration: object) -> float:
 def to_timeout_s(duration: object) -> float | None:
     """Convert a timeout to seconds. None means no limit.
 
-    A negative number, such as the time left until a deadline that has passed, counts as 0. Raises
-    ``ValueError``.
+    A negative int or float, such as the time left until a deadline that has passed, counts as 0. Raises
+    ``ValueError`` for any other invalid duration, including a negative ``timedelta``.
     """
     if isinstance(duration, int | float) and duration < 0:
         return 0.0

@@ -3,8 +3,8 @@
 ``getaddrinfo`` can't be cancelled. In the event loop's small thread pool, abandoned lookups would delay all
 other lookups, as well as process exit. Therefore:
 
-- Each lookup runs in its own daemon thread. An event loop has at most one lookup in flight per host and port,
-  shared by all its connections.
+- Each lookup runs in its own daemon thread. The ``SharedResolver``s of an event loop share one lookup in
+  flight per host, port and address family.
 - A lookup outlives a caller that times out, and its result is cached for the caller's retry.
 - The cache is only used while a new lookup is slow, because a restarted container may have a new address.
 """

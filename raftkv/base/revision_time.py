@@ -1,7 +1,7 @@
 """Conversion between Unix time and revisions, the numbers that count a store's changes.
 
-A cluster that is restored from a backup must not reuse revisions, so its first revision is a timestamp, which
-grows faster than any cluster can write. Nodes encode the timestamp, and clients decode it.
+A cluster that is restored from a backup must not reuse revisions, so by default its first revision is a
+timestamp, which grows faster than any cluster can write. Nodes encode the timestamp, and clients decode it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Hot reloading of secrets, such as certificates and tokens, when their files change.
 
 - Files are compared by content, so neither their timestamps nor the way they are replaced matter.
-- A change is loaded only once the files have stopped changing, so that a partly written file is ignored.
+- Unless a reload is requested, a change is loaded only once two polls agree, to avoid partly written files.
 - If the new files are unusable, the node logs the reason, keeps the current secret, and retries. The files
   may become usable without changing, for example if a certificate isn't valid yet.
 - A pipe can only be read once, so it is loaded at startup and excluded from the comparison.

@@ -37,7 +37,7 @@ def _format_dropped_warning(line_count: int) -> str:
 
 
 def install_nonblocking_stderr(describe_dropped: Callable[[int], str] = _format_dropped_warning) -> None:
-    """Replace ``sys.stderr`` for the rest of the process, unless the program has already replaced it.
+    """Replace ``sys.stderr`` for good, unless it is a regular file or has already been replaced.
 
     ``describe_dropped`` formats the notice about a number of dropped lines, without a trailing newline.
     """

@@ -285,7 +285,7 @@ class ProgramRunnerCommand(click.Command):
 
     Its last click argument must be named ``command``, and receives the program's argv. If there is a ``--``,
     that argv must be exactly what follows it, so that a missing or surplus argument can't change which
-    program runs.
+    program runs. As an exception, a NAME that starts with a dash may follow the ``--``.
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:

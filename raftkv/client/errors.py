@@ -179,7 +179,7 @@ def is_outage(error: RaftkvError) -> bool:
 
     A response that isn't from a raftkv node also counts as an outage.
     """
-    # The comparison selects 429 and 5xx, including ``Unreachable``, whose status is 500.
+    # The comparison selects all statuses from 429 up. That includes ``Unreachable``, whose status is 500.
     return error.status >= TooManyRequests.status or isinstance(error, InvalidResponse)
 
 

@@ -1,4 +1,4 @@
-"""``ForkGate`` delays a fork until the clients' background threads are idle.
+"""``ForkGate`` delays a fork, for up to a second, until the clients' background threads are idle.
 
 A forked child inherits the locks that other threads hold, and nothing ever releases them. For example, if a
 callback is writing to a stream during the fork, the child hangs on its first output. A fork therefore waits

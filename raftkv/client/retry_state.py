@@ -46,15 +46,14 @@ _MAX_DOUBLINGS = 64
 class RetryState:
     """The failure count and backoff state of one long-running operation.
 
-    Use it as a context manager, so that its error is removed from ``background_errors`` when it ends.
+    Use it as a context manager, so that its error is removed from ``background_errors`` when it ends. The
+    operation sets the last two attributes itself.
 
     Attributes:
         description: The operation's name in log messages, such as "the view 'config/'".
         has_started: Whether startup is complete, meaning that the cluster has accepted the operation once.
-        should_retry_at_startup: Whether transient errors are also retried during startup. Set by the
-        operation. deadline: The ``clock()`` time after which ``backoff_or_raise`` always raises. Set by the
-        operation,
-            if it has one.
+        should_retry_at_startup: Whether transient errors are also retried during startup.
+        deadline: The ``clock()`` time after which ``backoff_or_raise`` always raises.
     """
 
     def __init__(
@@ -126,7 +125,7 @@ def is_transient(error: RaftkvError) -> bool:
     For example, a proxy's 502 is transient, but its 403 or 404 counts as a rejection.
     """
     recoverable_types = LeaseLost | NoSuchLease | NotHolder | RevisionCompacted
-    # The comparison selects 429 (overloaded) and 5xx (unavailable). Connection errors have status 500.
+    # The statuses from 429 up mostly mean overloaded or unavailable. Connection errors have status 500.
     return isinstance(error, recoverable_types) or error.status >= TooManyRequests.status
 
 

@@ -40,7 +40,7 @@ BoundedText = Annotated[str, Meta(max_length=4096)]
 
 
 class PreVote(WireStruct, frozen=True, tag=0):
-    """Asks whether the receiver would vote for the sender in ``next_term``. Changes no term (thesis 9.6)."""
+    """Asks whether the receiver would vote for the sender in ``next_term``. Starts no term (thesis 9.6)."""
 
     next_term: Term
     last_log_index: Index
@@ -139,8 +139,8 @@ class AppendEntriesReply(WireStruct, frozen=True, tag=5):
 class AppendEntriesRejection(WireStruct, frozen=True, tag=6):
     """Reports that the follower's log doesn't have the requested term at ``prev_log_index``.
 
-    The logs may still match at ``hint_index``, the highest index whose term (``hint_term``) is at most the
-    requested term. The leader uses this hint to skip whole terms.
+    The logs may still match at ``hint_index``, the highest index up to ``prev_log_index`` whose term
+    (``hint_term``) is at most the requested term. The leader uses this hint to skip whole terms.
     """
 
     prev_log_index: Index
@@ -261,7 +261,7 @@ class ChangeMembers(WireStruct, frozen=True, tag=15):
 
     change: MembershipChange
 
-    # Whether to make the change even if too few of the new voters are reachable, or the learner lags.
+    # Whether to skip the safety checks, such as that enough new voters are reachable (changes.py).
     force: bool
 
 

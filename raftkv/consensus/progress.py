@@ -47,9 +47,9 @@ class ReplicationMode(Enum):
 class SendPacer:
     """A rate limiter for one kind of message to one follower, used by ``Leader.try_acquire_send_slot``.
 
-    A follower that wasn't part of the last quorum is sent at most one message per ``RaftTiming.pace_ms``,
-    because combining several requests into one message is cheaper. An idle follower is sent messages even
-    less often (``postpone_next_send``; decision 129).
+    A follower that wasn't part of the last quorum is normally sent at most one message per
+    ``RaftTiming.pace_ms``, because combining several requests into one message is cheaper. An idle follower
+    is sent messages even less often (``postpone_next_send``; decision 129).
 
     Pacing only delays messages, as any network may, so it can't affect safety.
     """

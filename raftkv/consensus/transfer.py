@@ -10,8 +10,8 @@ In all other respects this is a normal election, so transfers can't affect safet
 leader after an election timeout, or if its connection to the target breaks, it aborts the transfer and
 resumes normal operation. Should the target win later anyway, this node steps down as after any election.
 
-Because a transfer blocks writes, a request that can't succeed is rejected immediately. So is a request to
-transfer to a member that has just failed to take over.
+Because a transfer blocks writes, a requested target is rejected immediately if it is unlikely to take over,
+or has just failed to.
 """
 
 from __future__ import annotations

@@ -314,7 +314,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         try:
             while item := self._client.get(self._jobs_prefix + job_id):
                 state = _unpickle_job_state(item)
-                # Another process has paused or rescheduled the job, or has taken the run over.
+                # Another process has paused or rescheduled the job, or has taken over and completed the run.
                 if _encode_stamp(state["next_run_time"]) != claimed_run_stamp:
                     break
                 state["next_run_time"] = next_run_time

@@ -24,7 +24,7 @@ class WriteOptions(TypedDict, total=False):
 
     # An absolute event loop time in seconds, such as ``loop.time() + 5``.
     deadline: Required[float]
-    # Makes retries safe: writes with the same key are applied only once.
+    # Makes retries safe: within an hour, writes with the same idempotency key are applied only once.
     idempotency_key: str | None
     # The user who owns the write's idempotency key and leases.
     user: str

@@ -60,8 +60,8 @@ async def yield_to_event_loop() -> None:
 def wait_for_time_slice() -> asyncio.Future[None]:
     """Return a future that resolves when the caller may do about a millisecond of work.
 
-    Each event loop iteration resumes one task, in FIFO order. With ``sleep(0)``, hundreds of tasks could all
-    run in the same iteration.
+    Each event loop iteration resumes at most one task, in FIFO order. With ``sleep(0)``, hundreds of tasks
+    could all run in the same iteration.
     """
     loop = asyncio.get_running_loop()
     if loop not in _slice_waiters:

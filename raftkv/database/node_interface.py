@@ -1,7 +1,7 @@
 """The interfaces through which the database uses its node: replication, status and administration.
 
-Every ``deadline`` is an absolute event loop time in seconds, as for ``asyncio.timeout_at``. A call that
-misses its deadline raises an error whose ``outcome`` says whether the operation may have been applied.
+Every ``deadline`` is an absolute event loop time in seconds, as for ``asyncio.timeout_at``. Unless noted
+otherwise, missing it raises an error whose ``outcome`` says whether the operation may have been applied.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def make_members_unknown_error(node: str) -> NoQuorum:
 class StreamingBackup(Iterator[bytes], Protocol):
     """A point-in-time snapshot of the state machine, as an iterator of byte chunks, which may be empty.
 
-    Close the backup after use, because every write consumes extra memory while it is open.
+    Close the backup after use, because writes can consume extra memory while it is open.
     """
 
     @property

@@ -3,9 +3,9 @@
 Freeing space can itself require writes. For example, workers need leases to drain a queue. Such writes may
 therefore exceed the quota by a few percent. ``QuotaExemptionKind`` lists them. See docs/reference/memory.md.
 
-The excess is measured from the size at which this node found the store full, if that is above the quota. If
-the quota is lowered to 100 MB while the store holds 150 MB, a 4% exemption lasts until 154 MB, so workers can
-still drain the store.
+The excess is measured from the smallest size at which this node found the store full, if that is above the
+quota. If the quota is lowered to 100 MB while the store holds 150 MB, a 4% exemption lasts until 154 MB, so
+workers can still drain the store.
 """
 
 from __future__ import annotations
@@ -56,7 +56,8 @@ class QuotaExemptionKind(IntEnum):
     """A kind of exempt write. The value is how far it may exceed the quota, in percent.
 
     With a quota of 100 MB, leases are granted until the store holds 102 MB. Kinds that help to free space
-    have higher limits, so that the others can't block them. A write of several kinds gets the lowest limit.
+    have higher limits, so that the others can't block them. A write that mixes the first two kinds gets the
+    lower limit.
     """
 
     # Granting a lease, or registering a queue worker as waiting for a job.
@@ -92,7 +93,7 @@ class QuotaExemptionPolicy:
     def __init__(self, store: Store, quota: Quota) -> None:
         self._store = store
         self._quota = quota
-        # The store's smallest size since it became full, or None if it isn't full.
+        # The smallest store size that ``can_admit`` has seen since a write last fit in the quota, if any.
         self._min_bytes_while_full: int | None = None
         # The total growth of the in-flight exempt writes.
         self._pending_growth_bytes = 0

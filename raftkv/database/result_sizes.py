@@ -14,8 +14,8 @@ from raftkv.state_machine.commands.etcd import EtcdDelete, EtcdPut, EtcdRange, E
 from raftkv.state_machine.commands.operations import Claim, Get, GetRange, Put, Txn
 from raftkv.state_machine.store.store import Store
 
-# How many rows (stored values with their metadata) are sampled per command. Further rows are assumed to have
-# the average size of the sample.
+# The budget of rows (stored values with their metadata) to sample per command. A range's further rows are
+# assumed to have the average size of its sample.
 _MAX_SAMPLED_ROWS = 2_000
 # The memory used per row, in addition to the bytes of the key and the row.
 _ROW_OVERHEAD_BYTES = 100

@@ -1,7 +1,7 @@
 """Process management and fault injection for the playground's cluster.
 
-All peer traffic of the cluster passes through TCP relays (``relays.py``), so that links can be cut or
-delayed.
+The cluster's peer traffic passes through TCP relays (``relays.py``), so that links can be cut or delayed.
+That of an optional second group doesn't.
 """
 
 from __future__ import annotations

@@ -100,7 +100,7 @@ class _PlaygroundServer:
     async def _check_origin_and_convert_errors(
         self, request: web.Request, handler: Handler
     ) -> web.StreamResponse:
-        """Reject cross-site requests, and convert handler errors to 400 responses.
+        """Reject cross-site requests, and convert ``PlaygroundError`` and ``ValueError`` to 400 responses.
 
         ``api/http/origin_check.py`` explains why cross-site requests are dangerous.
         """

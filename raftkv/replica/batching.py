@@ -138,7 +138,7 @@ class CommandQueue:
         Lease renewals go first, so that expensive commands can't get them postponed. The state machine
         exempts a renewal from postponement only if it has neither a user nor an idempotency key.
 
-        Renewals and regular commands are each guaranteed half of ``max_batch_commands``.
+        Renewals and regular commands can each claim half of ``max_batch_commands``, if size and cost allow.
         """
         max_count = self._limits.max_batch_commands
         renewal_slots = min(len(self._lease_renewals), (max_count + 1) // 2)
@@ -160,7 +160,8 @@ class CommandQueue:
     def _pop_regular_commands(self, max_count: int) -> list[PendingCommand]:
         """Pop the commands that fit in ``_FULL_BATCH_STEPS``, plus the oldest command that doesn't fit.
 
-        That *overflow* command goes last, where its cost can't cause another command to be postponed.
+        That *overflow* command goes last, where its cost can't cause another command to be postponed, unless
+        it was already postponed itself. ``max_count`` and ``max_batch_bytes`` also limit the batch.
 
         For example, a batch is full at 2,000 steps, and the queue holds A (1,500), B (900), C (900) and D
         (100). The result is A, D, B. C stays at the front of the queue, so cheap commands overtake expensive

@@ -56,7 +56,7 @@ class _PendingChange:
     # The entry that a leader appended for this request.
     accepted_entry: tuple[Index, Term] | None = None
 
-    # Whether any leader ever replied ACCEPTED or DONE. If so, a later failure has an unknown outcome.
+    # Whether any leader ever replied ACCEPTED or DONE. If so, a timeout or shutdown has an unknown outcome.
     was_accepted: bool = False
 
     # Whether ``accepted_entry`` is applied, but joint consensus hasn't ended yet.
@@ -72,7 +72,7 @@ class _PendingChange:
 
     @property
     def failure_outcome(self) -> Outcome:
-        """The outcome to report if the request fails now."""
+        """The outcome to report on a timeout or shutdown. A leader's rejection doesn't use it."""
         if self.inflight_attempt_ids or self.was_accepted:
             return Outcome.UNKNOWN
         return Outcome.NOT_APPLIED

@@ -55,7 +55,7 @@ class ReadGroup:
     # Whether the request was sent to the current leader. Reset when a resend is due.
     is_sent: bool = False
 
-    # Time of the first attempt; inf until then. A grant covers every write acknowledged before this time.
+    # Time of the first successful send; inf until then. A grant covers all writes acknowledged before it.
     first_sent_at_ms: float = inf
 
 

@@ -1,8 +1,8 @@
 """Pending leadership transfer requests.
 
-This node forwards each request to the leader once. The request succeeds when this node sees the target become
-leader, and fails if the leader rejects it or the transfer times out. A transfer blocks writes, so retrying is
-left to the user.
+This node forwards each request to the leader at most once. The request succeeds when this node sees the
+target as leader. It fails if the leader rejects it, another node is elected, or the transfer times out. A
+transfer blocks writes, so retrying is left to the caller.
 """
 
 from __future__ import annotations

@@ -207,7 +207,7 @@ class TaskIntervals:
     # The interval between status reports to peers.
     status_s: float = 0.25
 
-    # The maximum delay in detecting an expired lease.
+    # The interval between the leader's checks for expired leases and other housekeeping.
     housekeeping_s: float = 0.1
 
     # The interval between checks of the free disk space.

@@ -143,7 +143,7 @@ async def _run_node(
     startup_state = startup.load_startup_state(config, files, identity)
     runtime = NodeRuntime(config, startup_state, OsEnvironment(config, secrets, lock))
     signals.on_stop = runtime.stop
-    # The loaded data lives as long as the process, so exclude it from garbage collection.
+    # Exclude the program and the loaded data, which are mostly long-lived, from garbage collection.
     gc.collect()
     gc.freeze()
     gc.set_threshold(*_GC_THRESHOLDS)

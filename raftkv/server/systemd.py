@@ -39,7 +39,7 @@ def notify(address: str, message: str) -> None:
 
 
 class StartupNotifier:
-    """Sends ``READY=1`` when ``/readyz`` passes, or after 30 s in a state that needs intervention.
+    """Sends ``READY=1`` when ``/readyz`` passes, or after 30 s in states that may need intervention.
 
     The caller reports each startup phase through the ``on_*`` methods.
     """

@@ -52,7 +52,7 @@ class SimulationReport:
     outcomes: Mapping[str, int]
     node_count: int
 
-    # The injected faults, in order of injection.
+    # The attempted faults, cluster by cluster, each in chronological order.
     faults: tuple[ScheduledFault, ...] = ()
     # How often each coverage probe (a named rare event) was hit.
     probes: Counter[str] = field(default_factory=Counter)

@@ -67,5 +67,5 @@ def _list_subsets_without_one_chunk(faults: Sequence[int], chunk_size: int) -> l
 
 
 def _get_failure_type(report: SimulationReport) -> str | None:
-    """Return the name of the run's exception type, without the message, whose indexes and names vary."""
+    """Return the name of the run's exception type, or None. The message is dropped, because it varies."""
     return None if report.failure is None else report.failure.partition(":")[0]

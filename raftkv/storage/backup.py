@@ -99,7 +99,7 @@ def check_backup(path: Path, file: ReadableFile, feed: Callable[[bytes], None]) 
 def read_backup_chunks(path: Path, file: ReadableFile, digest: str) -> Iterator[bytes]:
     """Yield the chunks of a backup that ``check_backup`` has verified.
 
-    Raises ``CorruptBackupError`` if the file no longer matches ``digest``.
+    Raises ``CorruptBackupError`` if the file no longer matches ``digest``, possibly after the last chunk.
     """
     hashing_file = _HashingReader(file)
     try:

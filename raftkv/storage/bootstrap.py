@@ -90,8 +90,8 @@ def load_or_create_identity(files: FileSystem, directory: Path, node_id: NodeId)
     """Return the identity stored in ``directory``, creating one durably if there is none.
 
     The caller must hold the directory's lock. Raises ``FatalNodeError`` if the disk fails, or if the
-    directory is corrupt, holds an incomplete restore, belongs to another node, or was written by a release
-    that had no identity file.
+    directory is corrupt, holds an incomplete restore, belongs to another node that has joined a cluster, or
+    was written by a release that had no identity file.
     """
     identity = read_checked_identity(files, directory, node_id)
     if identity is None:
@@ -157,7 +157,7 @@ def _check_no_orphaned_data(files: FileSystem, directory: Path) -> None:
 
 
 def check_directory_empty(files: FileSystem, directory: Path) -> None:
-    """Raise ``FatalNodeError`` unless ``directory``, which must exist, is empty."""
+    """Raise ``FatalNodeError`` unless ``directory`` exists, and is empty apart from ``_IGNORED_NAMES``."""
     names = [name for name in _list_directory(files, directory) if name not in _IGNORED_NAMES]
     if names:
         raise FatalNodeError(
@@ -212,9 +212,9 @@ def initialize_log(
 ) -> NodeIdentity:
     """Create the log, make the node a member of the new cluster, and return its new identity.
 
-    Everything is durable on return. Any seed data is copied, which may take a long time.
-    ``convert_seed_chunks`` can rewrite it on the way, e.g. to raise the revision. The default, ``iter``,
-    passes the chunks through.
+    Everything is durable on return. If ``initial_state`` has entries, any seed data is copied, which may take
+    a long time. ``convert_seed_chunks`` can rewrite it on the way, e.g. to raise the revision. The default,
+    ``iter``, passes the chunks through.
 
     Raises ``FatalNodeError`` if the disk is full or fails.
     """
@@ -261,7 +261,7 @@ def initialize_log(
 def has_empty_log(
     files: FileSystem, directory: Path, identity: NodeIdentity, *, allow_stored_term: bool = False
 ) -> bool:
-    """Return whether the node, which must belong to a cluster, has never stored a log entry.
+    """Return whether the node, which must belong to a cluster, is known to have never stored a log entry.
 
     Without ``allow_stored_term``, the node must not have stored a term either. Raises ``FatalNodeError``.
     """

@@ -183,7 +183,8 @@ class WalWriterThread:
         """Finish the queued writes and close the log (``Wal.close_cleanly``). Idempotent.
 
         This blocks for at most ``CLOSE_TIMEOUT_S``, so that a hung disk can't prevent the process from
-        exiting. Writes that are still pending at that point were never acknowledged.
+        exiting. Writes that are still pending at that point, or that would have to wait for space, may be
+        lost. They were never acknowledged.
         """
         if not self._closed:
             self._closed = True

@@ -1,7 +1,7 @@
 """Read-only inspection of a data directory, for ``raftkv wal dump`` and ``raftkv wal verify``.
 
-``verify_data_dir`` reuses the recovery code, so it reports the same errors as startup. ``dump_wal`` lists the
-intact records up to the first corruption.
+``verify_data_dir`` reuses the recovery code, so it finds the same corruption in the log and snapshots as
+startup. ``dump_wal`` lists the intact records up to the first corruption.
 
 The write-ahead log (WAL) consists of *segment* files. Records are written in *batches*, each ending with a
 COMMIT record, and an incomplete last batch is a *torn tail*. The *manifest* is a separate file that records

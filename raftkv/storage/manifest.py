@@ -4,8 +4,8 @@ The WAL is a series of *segment* files, to which records are appended in atomic 
 
 A truncated log can look perfectly valid, so its extent must be stored elsewhere. The manifest holds lower
 bounds, which let startup detect that the end of the log is missing, and upper bounds, which tell a repair
-what the missing part may have contained. It is written at startup, for each new segment, and on graceful
-shutdown.
+what the missing part may have contained. It is written at startup, for each new segment, when the term
+outgrows its bound, and on graceful shutdown.
 
 - A lower bound is raised only after the data is durable, and an upper bound is raised before the log exceeds
   it. The manifest is therefore correct after a crash at any point.

@@ -378,7 +378,7 @@ def recover(files: FileSystem, directory: Path, owner: FileOwner) -> WalRecovery
     """Replay all segments in ``directory``, and return the recovered state.
 
     Raises ``FatalNodeError`` with exit code 65 for corruption, 73 or 74 if the disk fails, or 78 for another
-    node's files.
+    node's files or an unsupported format.
     """
     recovery = WalRecoveryState()
     gc_was_enabled = gc.isenabled()

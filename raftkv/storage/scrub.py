@@ -31,7 +31,8 @@ from raftkv.storage.segment import (
 )
 from raftkv.storage.snapshot_files import SnapshotStore
 
-# Bytes to verify per step. With small records, a step blocks other threads for about a millisecond.
+# A step ends with the batch or chunk that reaches this many bytes. With small records, a step blocks other
+# threads for about a millisecond.
 STEP_BYTES = 64 << 10
 # Errors that indicate bad data on the disk, unlike errors such as "too many open files".
 _MEDIA_ERRNOS = (errno.EIO, errno.EBADMSG)
@@ -48,7 +49,9 @@ class CorruptFileReport(NamedTuple):
 def scrub(
     files: FileSystem, snapshots: SnapshotStore, durable_position: tuple[Path, int]
 ) -> Iterator[int | CorruptFileReport]:
-    """Verify all files, yielding the number of bytes checked in each step, and a report per corrupt file.
+    """Verify the identity file, the manifest, the log and the snapshots.
+
+    Yield the number of bytes checked in each step, and a report per corrupt file.
 
     ``durable_position`` is the active segment's path and its number of synced bytes. Later data may be
     incomplete, so it isn't checked. Raises ``FatalNodeError`` if a file is unreadable for a reason other than

@@ -66,7 +66,7 @@ class FileOwner:
 @dataclass(frozen=True, slots=True)
 class SegmentHeader:
     owner: FileOwner
-    # Segments are numbered consecutively, from 1.
+    # Segments are numbered consecutively, from 1. A repair skips one number before its new log.
     number: int
     # The index of the next entry when the segment was created.
     first_index: int

@@ -237,8 +237,8 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
     """A reader for one snapshot file. It exposes ``meta`` and ``extra``, and is an iterator over the chunks.
 
     Iteration ends normally only if the whole file is intact. The reader raises ``CorruptSnapshotError`` at
-    the first corruption, and ``FatalNodeError`` with exit code 74 if the disk fails or 78 for a newer format
-    or another node's file. Close the reader, or use it as a context manager.
+    the first corruption, and ``FatalNodeError`` with exit code 73 or 74 if the disk fails, or 78 for an
+    unsupported format or another node's file. Close the reader, or use it as a context manager.
     """
 
     def __init__(

@@ -15,13 +15,13 @@ vote (HARD_STATE), and the index and term of the entry that precedes the segment
 
 Disk errors:
 
-- The first failure closes the log until the node restarts. In particular, a failed fsync is never retried,
-  because the retry may report success without writing the data ("Can applications recover from fsync
-  failures?", ATC'20).
+- The first failure closes the log until the node restarts. In particular, a failed fsync of a segment is
+  never retried, because the retry may report success without writing the data ("Can applications recover from
+  fsync failures?", ATC'20).
 - After a failed fsync, the page cache may hold data that never reached the disk. Startup therefore copies the
   last segment to a new file before relying on its contents. The copy omits any *torn tail*: a batch that a
   crash left partly written.
-- A full disk is not a failure. The partial append is undone, and retried once there is space
+- A full disk during an append is not a failure. The partial append is undone, and retried once there is space
   (``wait_for_space``). If startup has no space for its copy, it rewrites the last segment in place.
 
 Lost or corrupt data:
@@ -287,8 +287,8 @@ class Wal:
 
         Return the number of segments removed.
 
-        *Final* entries can never be replaced. Two durable snapshots must cover them, in case the newer
-        snapshot turns out to be corrupt. Callers should therefore pass the index of the *older* retained
+        *Final* entries can never be replaced. A durable snapshot must cover them, and preferably two, in case
+        the newer turns out to be corrupt. Callers therefore normally pass the index of the *older* retained
         snapshot, minus a margin for slow followers.
 
         Raises ``FatalNodeError`` if the disk is full or fails.
@@ -333,8 +333,8 @@ class Wal:
     def close_cleanly(self) -> bool:
         """Close the log and record its exact end in the manifest, so that startup detects any change to it.
 
-        Return False if the log is already closed, its files are gone, or the disk fails. The next startup
-        then treats the shutdown as a crash.
+        Return False if the log is already closed, its files are gone, or the disk fails. Unless the end has
+        been recorded by then, the next startup treats the shutdown as a crash.
         """
         try:
             if self._has_unsynced_batch:

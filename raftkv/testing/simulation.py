@@ -223,7 +223,7 @@ class _SimulatedTestRunner:
             return self._run_seed(seed_count - 1)
 
     def _minimize_faults(self, failed_run: ProgramRun) -> ProgramRun:
-        """Return a run that fails in the same way, with as few faults as possible."""
+        """Rerun the seed without the faults that its failure turns out not to need, and return that run."""
 
         def try_faults(fault_numbers: frozenset[int]) -> list[int] | None:
             """Return the faults that were actually injected, or None unless the run fails in the same way."""

@@ -1,7 +1,7 @@
 """The network transport between nodes (``docs/internals/protocol.md``).
 
-Each pair of nodes has one *link* in each direction: an HTTP connection that is upgraded to a WebSocket. Other
-packages use ``network.PeerNetwork``, which is built from these modules:
+Each pair of nodes has a main and a bulk *link* in each direction. A link is an HTTP connection that is
+upgraded to a WebSocket. Other packages use ``network.PeerNetwork``, which is built from these modules:
 
 - ``hello``: the handshake, which decides which nodes may connect.
 - ``queue``: the send queue for a peer.

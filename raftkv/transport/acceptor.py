@@ -3,8 +3,8 @@
 - When file descriptors run out, the acceptor keeps listening, and retries ``accept`` after a short delay. The
   event loop's built-in server would close its socket, or fail repeatedly.
 - With TLS, a connection is handed to its protocol once the handshake is complete (``tls/listener.py``).
-- Closing loses no requests. The kernel establishes connections before they are accepted, and closing the
-  listening socket would reset them, so ``close`` first accepts the whole backlog.
+- The kernel establishes connections before they are accepted, and closing the listening socket would reset
+  them, so ``close`` first accepts the whole backlog.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ from raftkv.transport.wire.frames import MAX_FRAME_BYTES
 class LinkLimits:
     """The size limits and timeouts of peer connections.
 
-    All values must be positive, and ``target_frame_bytes <= max_frame_bytes <= max_queue_bytes``. The
-    connection to a silent peer is closed within 1.5 times ``ping_interval_ms``.
+    All values must be positive, and ``target_frame_bytes <= max_frame_bytes <= max_queue_bytes``. The main
+    link to a silent peer is closed after about 1.5 times ``ping_interval_ms``.
     """
 
     # The capacity of a peer's send queue of encoded messages. Further messages are dropped.

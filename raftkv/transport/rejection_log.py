@@ -10,7 +10,10 @@ _INTERVAL_S = 60.0
 
 
 class RejectionLogThrottle:
-    """Allows one log message per minute for each combination of remote address and reason."""
+    """Allows one log message per minute for each combination of remote address and reason.
+
+    When ``_MAX_TRACKED_REJECTIONS`` is reached, all combinations are forgotten, so some may be logged sooner.
+    """
 
     def __init__(self) -> None:
         self._logged_at_s: dict[Hashable, float] = {}

@@ -35,7 +35,7 @@ def check(
     timeout_s: float = 60.0,
     others: Collection[int] = frozenset(),
 ) -> Verdict:
-    """Check whether a history is linearizable. The verdict is truthy only if it is.
+    """Check whether a history is linearizable. The verdict is truthy only if all checks pass.
 
     Two checks run in turn. The first validates the order implied by the *revisions* in the responses (the
     store's counter of changes). It is fast, covers all keys together and explains failures best. The second

@@ -187,7 +187,7 @@ class _LinearizedSet(NamedTuple):
     """The set of linearized operations, in a form that is compact enough for cache keys.
 
     For example, if the completed operations 0, 1, 2 and 5 are linearized, ``first_remaining`` is 3 and
-    ``completed_bits`` is 0b100. That takes only as many bits as there are concurrent operations.
+    ``completed_bits`` is 0b100. That takes few bits, unless one operation overlaps many others.
     """
 
     # All completed operations before this index are linearized.
@@ -225,7 +225,8 @@ class _LinearizationSearch:
     - An unknown write has no return time, and never has to be linearized.
     - If the model orders operations by revision (the store's change counter, which responses report), the
       search follows that order, called the *revision chain*.
-    - Each combination of linearized operations and model state is cached, and never explored twice.
+    - Each combination of linearized operations and model state is cached, and explored only once per call of
+      ``try_backtracking_search``.
 
     After a failure, ``longest_order`` is the longest valid order that was found, and ``stuck_operations`` are
     the operations that couldn't extend it.
@@ -357,7 +358,7 @@ class _LinearizationSearch:
         )
 
     def try_backtracking_search(self, max_unknown_streak: int) -> bool:
-        """Return whether an order exists with at most ``max_unknown_streak`` consecutive unknown writes."""
+        """Return whether an order was found with at most ``max_unknown_streak`` unknown writes in a row."""
         completed_count = remaining_count = len(self.completed)
         self._reset_linked_list()
         state: Hashable = self._model.initial

@@ -1,4 +1,4 @@
-"""A fast, O(n log n) consistency check of a whole history, based on revisions.
+"""A fast consistency check of a whole history, based on revisions.
 
 The store's *revision* counts its changes. Every response carries the revision at which its operation took
 effect, so the order of operations is already known and only needs to be validated:
@@ -6,7 +6,7 @@ effect, so the order of operations is already known and only needs to be validat
 1. No two writes have the same revision. Revisions start at 1, and a gap must belong to an *unknown write* (a
    write with an unknown outcome; see ``gaps.py``).
 2. Real-time order: an operation's revision is at least the highest revision returned before its call. A
-   write's revision is strictly higher.
+   write's revision is strictly higher. Stale reads are exempt.
 3. Every response (reads, pages, failed and successful conditions, versions) matches the store after replaying
    all writes up to its revision. This includes stale reads, which show a past state.
 
@@ -17,7 +17,7 @@ metadata; a field that is None wasn't observed.
 A legal history is never rejected, but an illegal one may pass. Suppose that a key is put at revision 4, and a
 read at revision 6 finds it absent. If no response explains revision 5, and a delete of that key timed out,
 the delete may have taken effect at revision 5. This check accepts anything that such an unknown write could
-explain; the search in ``linearizability`` is exact in that case.
+explain; the search in ``linearizability`` checks such cases more strictly, one key at a time.
 """
 
 from __future__ import annotations

@@ -19,10 +19,10 @@ class CheckResult(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The result of a check, with its explanation. It is truthy only if the history is linearizable.
+    """The result of a check, with its explanation. It is truthy only if the check passed.
 
-    ``reason`` is one line, or empty if the history is linearizable. ``culprits`` are the operations that
-    can't be explained, and ``order`` is the longest order that explains the others, if the check found one.
+    ``reason`` is one line, or empty if the check passed. ``culprits`` are the operations that can't be
+    explained, and ``order`` is the longest valid order that the search found, if any.
     """
 
     result: CheckResult

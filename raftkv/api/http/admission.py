@@ -92,8 +92,9 @@ class AdmissionController:
         """Authenticate a request, and return a view of the database with the user's permissions.
 
         If this node may have missed account changes, it first catches up, for at most ``timeout_s``. A
-        request that ``reports_status`` of the node or cluster waits only briefly, and needs no quorum unless
-        its credentials require an account lookup (decision 119, on monitoring).
+        request with ``reports_status`` waits only briefly for that (decision 119, on monitoring). It needs a
+        quorum only for an account lookup, or if an unapplied log entry may enable authentication. Rejected
+        credentials may cause another catch-up, with a new ``timeout_s``.
 
         While authentication is known to be off (``accounts.allows_anonymous``), this returns the unrestricted
         database, so callers may skip the call.
@@ -199,7 +200,7 @@ class AdmissionController:
 def enforce_user_limits(limiter: UsageLimiter, connection: UsageLimitedConnection) -> None:
     """Count a request towards its user's limits. Raises ``UserLimitExceeded``.
 
-    A connection belongs to the user who sent the last request on it.
+    A connection is counted for the last user with limits who sent a request on it.
     """
     if connection.usage_limiter is not limiter and connection.usage_limiter is not None:
         connection.usage_limiter.on_disconnect(connection)

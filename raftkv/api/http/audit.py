@@ -1,4 +1,4 @@
-"""The audit log: one JSON line per request, with the user, the operation, the keys and the outcome.
+"""The audit log: one JSON line per audited request, with the user, the operation, the keys and the outcome.
 
 - The log never contains values, passwords or tokens. A request is described only by the fields of
   ``AuditRecord``.
@@ -60,7 +60,8 @@ class AuditRecord:
     path: str  # percent-encoded
     query: str = ""
 
-    # The user's view of the database, or None if the request has no valid credentials.
+    # The user's view of the database, or the node's own if authentication is off. None if the request hasn't
+    # passed authentication.
     database: Database | None = None
     commands: list[RequestCommand] = field(default_factory=list)
     # Set for requests that aren't audited, and after logging, so that no request is logged twice.

@@ -73,7 +73,7 @@ class RequestAuthenticator:
         return cached
 
     def authenticate_certificate(self, transport: Any) -> AuthorizedDatabase | None:
-        """Return the database for the user in the client certificate, or None without a certificate.
+        """Return the database for the user in the client certificate, or None if no certificate names one.
 
         Raises ``Unauthenticated``.
         """
@@ -223,7 +223,7 @@ class RequestAuthenticator:
         """Log in to etcd's API, and return a token and the user's database.
 
         ``source`` is (client address, user name). If ``password`` is one of the user's access tokens, that
-        token is returned. Raises the same errors as ``authenticate``.
+        token is returned. Raises the errors of ``authenticate`` and of ``etcd_tokens.issue_token``.
         """
         _, user = source
         if (session := self._credential_verifier.try_authenticate_user_token(user, password)) is not None:

@@ -108,7 +108,7 @@ class _MemoryWaiter(Protocol):
 
 
 class MemoryPool:
-    """Memory that requests reserve in FIFO order. A request larger than the whole pool runs alone."""
+    """Memory that requests reserve in FIFO order. A request larger than the pool waits until it is unused."""
 
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes

@@ -120,7 +120,7 @@ class ConnectionRegistry:
     """Tracks the client connections on one port, and enforces their limits."""
 
     def __init__(self, limits: ApiLimits, cluster_id: str) -> None:
-        # Headers included in every response.
+        # Headers for every response, except aiohttp's own responses to invalid HTTP.
         self.common_headers: Headers = {CLUSTER_HEADER: cluster_id, "Server": "raftkv"}
         self.keep_alive_s = limits.keep_alive_s
         self.accepts_websockets = limits.websocket
@@ -326,7 +326,7 @@ class OverloadRejectionProtocol(asyncio.Protocol):
     """The protocol for connections above the limit, which responds to the first request with a 503.
 
     It keeps reading briefly afterwards, because otherwise the client would see a reset instead of the
-    response.
+    response. Connections beyond ``_MAX_LINGERING_REJECTIONS`` are closed without a response.
     """
 
     def __init__(self, registry: ConnectionRegistry) -> None:

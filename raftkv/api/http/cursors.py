@@ -17,7 +17,7 @@ _HEADER_BYTES = 1 + _REVISION_BYTES
 
 
 class PageCursor(NamedTuple):
-    """The position at which a listing continues. All pages use the same revision or ``points_in_time``."""
+    """The position at which a listing continues, and the revision or ``points_in_time`` that it reads at."""
 
     # The start key of the next page, or its end key if ``reverse`` is set.
     boundary_key: bytes

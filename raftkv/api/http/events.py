@@ -1,7 +1,7 @@
 """Encoding and caching of the events in streaming responses, such as watches.
 
-An event is encoded once per format, however many clients receive it. Streams that send the same event share
-the encoded bytes, all the way to their sockets.
+A cached event is encoded once per format, however many clients receive it. Large writes share the encoded
+bytes all the way to the sockets, while small ones are copied.
 """
 
 from __future__ import annotations

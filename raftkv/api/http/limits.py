@@ -52,5 +52,6 @@ class ApiLimits:
     # How long a watch client may go without reading.
     max_watch_stall_ms: float = 10_000.0
 
-    # A node closes its watches after it has had no leader for this long.
+    # A node closes its watches, except stale ones, once it has been without a leader or behind it for this
+    # long.
     max_watch_staleness_ms: float = 10_000.0

@@ -36,7 +36,7 @@ SLOW_THRESHOLD_S = 0.1
 MAX_SLOW_REQUESTS = 200
 
 # Slow requests recorded per second. Beyond this limit, a request is recorded only if it took at least twice
-# as long as all those recorded in that second.
+# as long as the slowest one recorded in that second.
 _SLOW_REQUESTS_PER_S = 5
 
 # Counts cover a sliding window of one minute, divided into buckets.
@@ -238,7 +238,7 @@ class RequestStats:
             self.slow_requests.append(slow_request)
 
     def count_recent_requests(self) -> int:
-        """Return the number of requests in the last minute."""
+        """Return the estimated number of requests in the last minute."""
         return sum(bucket.reported_requests for bucket in self._get_recent_buckets())
 
     def get_top_counts(self, dimension: Dimension) -> dict[str, int]:

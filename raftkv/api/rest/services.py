@@ -173,7 +173,7 @@ async def list_instances(request: Request) -> AnyResponse:
 
 
 async def _stream_instances(request: Request, service: LockId) -> AnyResponse:
-    """Send an event with all instances of ``service``, now and after each change."""
+    """Send an event with all instances of ``service``, now and after changes, which may be coalesced."""
 
     def build_event() -> InstancesEvent:
         entries = request.database.locks.get_entries(service)

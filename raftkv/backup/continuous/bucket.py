@@ -122,7 +122,7 @@ class BackupBucket:
                     self._store.delete(name)
 
     def read_owner_cluster_id(self) -> str | None:
-        """Return the id of the cluster that has claimed the bucket, or None if the claim can't be read."""
+        """Return the id of the cluster that owns the bucket, or None if the claim is missing or corrupt."""
         try:
             return self.read(_OWNER_OBJECT).decode()
         except UnreadableObjectError:

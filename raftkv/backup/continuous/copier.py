@@ -5,8 +5,8 @@ one object, a *segment*. ``BackupChain`` lists a cluster's segments and snapshot
 is the most recent time at which the backup had caught up with the cluster and was restorable.
 
 Log copying continues while a snapshot is uploaded, so that every point in time stays restorable. A gap arises
-only if the cluster has already compacted the next entries, in which case the backup resumes from a new
-snapshot.
+if the cluster has already compacted the next entries, or if stored objects are lost. The backup then resumes
+from a new snapshot.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class ClusterCopier:
         self.restorable_until_s: float | None = None
         # The log index of the latest restore point. Reset to None when objects are lost.
         self.restorable_index: int | None = None
-        # Guards the three fields above against ``on_objects_lost``, which another thread calls.
+        # Keeps the restore point from advancing while another thread runs ``on_objects_lost``.
         self._restore_point_lock = threading.Lock()
 
         # The snapshot that is being stored in the background. The result is its size in bytes.
@@ -152,8 +152,8 @@ class ClusterCopier:
     def copy_new_entries(self, *, force_segment: bool = False) -> bool:
         """Copy new log entries, and start a snapshot if due. Return whether to call again immediately.
 
-        With ``force_segment``, an empty segment is stored if there are no new entries, without waiting for
-        ``IDLE_SEGMENT_INTERVAL_S``. Raises ``BackupError`` and ``RaftkvError``.
+        With ``force_segment``, a restorable backup gets an empty segment if there are no new entries, without
+        waiting for ``IDLE_SEGMENT_INTERVAL_S``. Raises ``BackupError`` and ``RaftkvError``.
         """
         self._collect_finished_snapshot()
         if self._last_copied_position is None:
@@ -235,8 +235,8 @@ class ClusterCopier:
             )
         idle_s = requested_at_s - self._segment_written_at_s
         if excerpt.entries or self._is_segment_forced or idle_s >= IDLE_SEGMENT_INTERVAL_S:
-            # ``since_ms`` must be a time by which all earlier entries were committed. They were by the
-            # excerpt's end time, so a new segment starts and ends at the same time.
+            # ``since_ms`` must be a time by which all earlier entries were committed. The excerpt's end time
+            # qualifies, so a new segment starts and ends at the same time.
             write_segment(self._bucket, self._chain_for_object_names, excerpt, since_ms=excerpt.until_ms)
             self._last_copied_position = excerpt.last_position
             self._segment_written_at_s = requested_at_s

@@ -26,7 +26,7 @@ MAINTENANCE_INTERVAL_S = 5.0
 
 _MAX_LISTING_AGE_S = 60.0
 
-# The listing interval is one second per 50 objects, so small backups are listed more often.
+# The listing interval is one second per 50 objects, up to ``_MAX_LISTING_AGE_S``.
 _LISTED_OBJECTS_PER_S = 50
 
 # Limits on all scrubbing, including the first read of each new object.
@@ -82,7 +82,8 @@ class BackupMaintenance:
     def refresh_listing_if_due(self, *, force: bool = False) -> None:
         """List the bucket if a listing is due, and save the result for pruning and scrubbing.
 
-        The operator is warned about any missing object, even if only older restore points depend on it.
+        The operator is warned about objects that were lost since the last listing, even if only older restore
+        points depend on them.
         """
         interval_s = min(_MAX_LISTING_AGE_S, len(self._listed_sizes) / _LISTED_OBJECTS_PER_S)
         if not force and not self.is_bucket_full and self._clock() < self._listed_at_s + interval_s:
@@ -144,8 +145,9 @@ class BackupMaintenance:
     def prune_and_merge(self) -> None:
         """Delete expired objects and merge small segments, at most once per listing.
 
-        A full bucket is pruned *aggressively*. That also deletes old segments that can't be restored, and the
-        spare snapshot that is normally retained in case another is corrupt.
+        A full bucket is pruned *aggressively*, except for clusters that are uploading a snapshot. That also
+        deletes old segments that can't be restored, and the spare snapshot that is normally retained in case
+        another is corrupt.
         """
         if self._has_pruned_since_listing:
             return
@@ -327,7 +329,7 @@ class BackupMaintenance:
         return [name for name in missing if name not in self._corrupt_objects]
 
     def _build_intact_chains(self, sizes: dict[str, int]) -> dict[str, BackupChain]:
-        """Group the listed objects by cluster id, leaving out those that are known to be corrupt."""
+        """Group the listed objects by cluster id, without incomplete snapshots or known corrupt objects."""
         return {
             cluster_id: compaction.exclude_unusable_objects(chain, self._corrupt_objects)
             for cluster_id, chain in group_into_chains(sizes).items()

@@ -262,7 +262,7 @@ class _BackupReplayer:
         return "Try an earlier moment"
 
     def _find_next_restore_point(self, target_ms: int) -> int | None:
-        """Return the next time at which all groups with a gap at ``target_ms`` can be restored, or None.
+        """Return the latest time at which a group's gap around ``target_ms`` ends, or None.
 
         Groups that have no later restore point are ignored.
         """
@@ -553,7 +553,7 @@ def _find_part_furthest_in_move(parts: Sequence[_ReplayedPart], shard: int) -> _
 def _find_last_restore_point(
     chain: BackupChain, before_ms: int | None, before_index: int | None = None
 ) -> int | None:
-    """Return the latest time that ``chain`` can restore according to its listing, or None.
+    """Return the latest segment boundary that ``chain`` can restore according to its listing, or None.
 
     The time precedes both ``before_ms`` and the entry at ``before_index``. Either can be None for no limit.
     """

@@ -375,7 +375,7 @@ class ContinuousBackup:
         return {cluster_id: group.copier for cluster_id, group in self._groups.items()}
 
     def _run_copy_loop(self, group: _GroupBackupState, chain: BackupChain) -> None:
-        """Copy a group until the backup is complete. A removed group is copied one last time."""
+        """Copy a group until the backup is complete. A removed group gets one last attempt."""
         has_reported_up_to_date = False
         is_last_pass = False
         with closing(group.remote):

@@ -263,7 +263,7 @@ class ClusterObserver:
             return []
         text = f"{current.name} is the leader, term {current.term}"
         if previous is not None:
-            # The reported gap is never shorter than the time between two polls.
+            # The gap is only as accurate as the polling interval.
             text += f" ({previous.name} was last seen as leader {gap_s:.1f} s ago)"
         return [ClusterEvent(now_s, "leader", text)]
 

@@ -223,7 +223,7 @@ def _format_unreachable_reason(node: ObservedNode, now_s: float) -> str:
 
 def _format_role(node: ObservedNode, leader: ObservedNode | None) -> str:
     if node.role == "leader" and node is not leader:
-        # This node doesn't know yet that it was replaced.
+        # Another node has seen a higher term, which this node doesn't know yet.
         return "old leader"
     return node.role.replace("_", "-")
 

@@ -42,7 +42,7 @@ source_options = combine_options(
 
 
 def check_restore_time_supported(source: str, moment: datetime | None) -> None:
-    """Raise a usage error if ``--to`` is given but ``source`` isn't a continuous backup."""
+    """Raise a usage error if ``--to`` is given but ``source`` is neither a URL nor a directory."""
     from raftkv.backup.source import may_be_continuous_backup  # noqa: PLC0415 - slow to import
 
     if moment is not None and not may_be_continuous_backup(source):

@@ -322,7 +322,7 @@ class SupervisedCommand:
 
     @property
     def has_lost_lease(self) -> bool:
-        """Whether the command was stopped because its lease ended."""
+        """Whether the watchdog has started to stop the command, because its lease ended or was about to."""
         return self._group.has_lost_lease()
 
     @property

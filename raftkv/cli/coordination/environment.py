@@ -123,7 +123,7 @@ class _WatchedPrefix:
 
 
 class _DebouncedEnvironment:
-    """Environment variables built from the watched keys, updated only once changes have settled.
+    """Environment variables built from the watched keys. Updates wait a limited time for changes to settle.
 
     The constructor raises ``CliError`` if the keys can't be converted to variables.
     """

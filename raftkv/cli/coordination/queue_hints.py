@@ -13,14 +13,17 @@ from raftkv.cli.client_log import print_to_stderr
 from raftkv.cli.output import escape_bytes
 from raftkv.client.encoding import encode_key
 
-# Timeout for the check. During an outage, it delays the command's own error by this long.
+# Timeout for each of the check's two requests. During an outage, they delay the command's own error.
 _TIMEOUT_S = 2.0
 _MIN_SIMILARITY = 0.75
 _MAX_SUGGESTIONS = 3
 
 
 def warn_if_unknown_queue(client: Client, name: str, *, may_be_new: bool = False) -> None:
-    """Warn if the queue has no jobs or workers. With ``may_be_new``, warn only if a similar name exists."""
+    """Warn if the queue has no jobs, and either has no workers or is paused.
+
+    With ``may_be_new``, warn only if a similar name exists.
+    """
     timeout_s = min(_TIMEOUT_S, client.timeout_s)
     try:
         stats = client.queue(name).stats(timeout=timeout_s)

@@ -176,9 +176,9 @@ def run_job_command(
 ) -> None:
     """Run ``command`` for one queue job or scheduled run, and raise unless it succeeds.
 
-    If this process is asked to stop, ``on_stop`` is called, and the command may finish within the grace
-    period. Raises ``CommandAborted`` if a lost lease or the stop request interrupted the command, and
-    ``CommandFailed`` for other failures.
+    If this process is asked to stop, ``on_stop`` is called. After SIGTERM, the command may finish within the
+    grace period, whereas SIGINT is forwarded immediately. Raises ``CommandAborted`` if a lost lease or the
+    stop request interrupted the command, and ``CommandFailed`` for other failures.
     """
     child = run_under_lease(lease, command, env_vars, supervision, ttl_s=ttl_s, on_stop=on_stop, stdin=stdin)
     if child.start_error is not None:

@@ -72,7 +72,7 @@ class AnnotatedChange:
 class ChangeHistoryReader:
     """A reader of annotated changes, newest first.
 
-    It needs a request for each key, and another for each parent directory to look for sync messages.
+    It needs at least one request for each key, and for each parent directory to look for sync messages.
     """
 
     def __init__(self, client: Client) -> None:

@@ -72,9 +72,10 @@ def read_sync_source(path: Path) -> dict[bytes, StoredSetting]:
 
 
 def settings_to_yaml(values: Mapping[bytes, StoredSetting]) -> str:
-    """Return a YAML source that ``read_sync_source`` would parse into exactly ``values``.
+    """Return a YAML source that ``read_sync_source`` parses into the names and bytes of ``values``.
 
-    Raises ``CliError`` if a name can't be represented in a source.
+    Content types may change: see ``_to_yaml_value``. Raises ``CliError`` if a name can't be represented in a
+    source.
     """
     for name in values:
         if is_hidden_name(name) or b"" in name.split(b"/") or not _is_utf8(name):
@@ -131,7 +132,10 @@ def _read_directory(
 
 
 def _normalize_file_value(data: bytes) -> bytes:
-    """Strip the byte order mark and trailing newline from one-line text. Return other data unchanged."""
+    """Strip the byte order mark and trailing newline that editors add to one-line text.
+
+    Other data is returned unchanged.
+    """
     one_line_match = _ONE_LINE.fullmatch(decode_key(data))
     return data if one_line_match is None else one_line_match[1].encode()
 
@@ -350,7 +354,11 @@ def _dump_yaml(document: dict[str, Any]) -> str:
 
 
 def _to_yaml_value(setting: StoredSetting) -> Any:
-    """Return a YAML value that parses back to the same bytes and content type as ``setting``."""
+    """Return a YAML value that parses back to the same bytes as ``setting``.
+
+    A content type that sync assigned is preserved. Others may not be: an untyped ``[1]`` comes back typed as
+    text, and a type such as ``text/html`` is dropped.
+    """
     if setting.content_type == BYTES_CONTENT_TYPE or not _is_utf8(setting.value):
         return setting.value
     text = setting.value.decode()

@@ -1,10 +1,10 @@
 """Safety checks and preparation before Helm installs, upgrades or rolls back a release.
 
-- An upgrade requires all members to be healthy, because Kubernetes restarts the pods one by one even if
-  another pod is down.
+- An upgrade requires the members whose pods remain to be healthy, because Kubernetes restarts the pods one by
+  one even if another pod is down.
 - A member is removed from the cluster before its pod is deleted, and only if the user explicitly set the
   member count.
-- Restores and rollbacks don't require all members, because they are used to recover from failures.
+- Restores and rollbacks don't require healthy members, because they are used to recover from failures.
 - Every step is idempotent, because Helm may fail after any of them.
 
 A pod's *ordinal* is its number in the StatefulSet, such as 2 for "kv-2". Its member and its volume claim have

@@ -118,7 +118,7 @@ def _bytes_fields_to_json(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def format_commands(commands: list[dict[str, Any]]) -> str:
-    """Summarize up to ``MAX_SHOWN_COMMANDS`` commands, separated by semicolons, omitting their values."""
+    """Summarize up to ``MAX_SHOWN_COMMANDS`` commands, separated by semicolons. Puts omit their values."""
     summary = "; ".join(" ".join(_iter_summary_words(command)) for command in commands[:MAX_SHOWN_COMMANDS])
     omitted = len(commands) - MAX_SHOWN_COMMANDS
     return f"{summary}; and {omitted} more" if omitted > 0 else summary

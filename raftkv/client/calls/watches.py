@@ -100,6 +100,8 @@ class AsyncWatch:
     async def start(self, *, timeout: Duration | None = None) -> None:
         """Wait until the watch is established, so that no later change is missed.
 
+        With ``from_revision``, this returns immediately, because the starting point is already fixed.
+
         Args:
             timeout: The time limit in seconds. None means the timeout passed to ``watch``.
 

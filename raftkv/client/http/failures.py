@@ -184,7 +184,7 @@ def is_unavailable(error: RaftkvError) -> bool:
 
 
 def _is_same_on_every_node(error: RaftkvError) -> bool:
-    """Return whether every node would respond with this error, which makes failover pointless."""
+    """Return whether other nodes are expected to respond with this error too, so failover is skipped."""
     if isinstance(error, Unreachable):
         return False
     return error.status not in _RETRYABLE_STATUSES or isinstance(error, _CLUSTER_WIDE_ERRORS)

@@ -40,7 +40,8 @@ class TlsSettings(NamedTuple):
     ) -> TlsSettings:
         """Create settings, using environment variables for arguments that are None.
 
-        Raises ``ValueError`` if ``key`` is given without ``cert``.
+        The key's variable is ignored if ``cert`` is given. Raises ``ValueError`` if ``key`` is given without
+        ``cert``.
         """
         if key is not None and cert is None:
             raise ValueError("key is the private key of cert: give both")

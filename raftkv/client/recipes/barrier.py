@@ -133,7 +133,8 @@ class AsyncBarrier:
             fencing token.
 
         Raises:
-            BarrierBroken: A party died, failed or timed out. No party passed this round.
+            BarrierBroken: A party died, failed or timed out. No party passed this round. Also raised if the
+                round's outcome is no longer stored.
             BadRequest: The barrier is in use with a different number of parties. Nothing was changed.
             RuntimeError: This object is already waiting. Use one object for each task or thread.
             RaftkvError: The cluster was unavailable. Unless the others passed, they see this party as dead.

@@ -15,8 +15,8 @@ Invariants:
 - ``stop`` never blocks, locks or logs, so any thread or signal handler may call it.
 - SIGTERM stops only *main loops*: activities that a program runs until it exits, such as workers. If it also
   ended a loop over a watch, a program waiting there would continue as if the awaited change had happened.
-- A client closes its connections only after its activities have finished, so that they can release their
-  resources.
+- Before closing its connections, a client waits for its activities, so that they can release their resources.
+  ``wait_for_activities`` describes the limits of that wait.
 - A failure of the user's function never ends an activity.
 - A blocking function is never abandoned. It is signaled to return, and ``run_user_function`` waits for it.
 """
@@ -334,8 +334,8 @@ class StoppableActivity:
         An overdue coroutine is cancelled. A blocking function can't be cancelled, so ``on_overdue`` is called
         with the reason in another thread, and that reason becomes the result once the function returns.
 
-        Only exceptions that end the activity are raised: its cancellation, Ctrl-C, or ``SystemExit`` in the
-        main thread.
+        Only exceptions that end the activity are raised: its cancellation, Ctrl-C, ``SystemExit`` in the main
+        thread, or a ``TypeError`` if the function returns no awaitable.
         """
         runtime = self._runtime
         if runtime.has_threads:

@@ -93,7 +93,7 @@ class BaseLock:
 
     @property
     def lease(self) -> int:
-        """The id of the lock's lease. Raises ``LockLost`` if the lock wasn't acquired."""
+        """The id of the lock's lease. Raises ``LockLost`` before ``acquire`` and after ``release``."""
         if self._kept_lease is None:
             raise self._make_lost_error()
         return self._kept_lease.id
@@ -105,7 +105,7 @@ class BaseLock:
 
     @property
     def valid_until(self) -> float:
-        """The ``time.monotonic()`` until which the lock is held at least. Each renewal extends it."""
+        """The ``time.monotonic()`` before which the lock can't expire. Each renewal extends it."""
         if self._kept_lease is None or self._fencing_token is None:
             return float("-inf")
         return self._kept_lease.valid_until

@@ -120,7 +120,7 @@ class Runtime(Protocol):
         """Cancel a task. Return False if its event loop is closed, so neither it nor its callbacks run."""
 
     async def cancel_and_wait(self, task: Task[object]) -> None:
-        """Cancel a task, and wait for it to finish."""
+        """Cancel a task, and wait for it to finish. Does nothing unless ``owns_task`` is true for it."""
 
     async def run_cleanup(self, work: Coroutine[Any, Any, None]) -> None:
         """Like ``shield``, but for use while an exception is being handled.

@@ -5,5 +5,5 @@
 - ``client`` defines ``Client``.
 
 An object that was started before a fork belongs to the parent process. In the child process, its methods
-raise an error and change nothing. Only views restart in the child.
+change nothing, and most raise an error. Only views restart in the child.
 """

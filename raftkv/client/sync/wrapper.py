@@ -23,7 +23,7 @@ class BlockingWrapper(Generic[A_co]):
     """Base class for the blocking wrapper of an asynchronous object.
 
     Starting the object, for example by acquiring a lock or entering a ``with`` block, binds it to the current
-    process. In a forked child, its methods then raise ``_fork_error_type``.
+    process. In a forked child, methods that use ``_inner`` then raise ``_fork_error_type``.
     """
 
     _fork_error_type: type[Exception] = RuntimeError

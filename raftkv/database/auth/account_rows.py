@@ -49,7 +49,7 @@ class Token(NamedTuple):
 
 
 def token_id_prefix(user: str) -> str:
-    """Return the prefix of a user's token ids: the name if it is safe in an HTTP header, or else its hash."""
+    """Return the prefix of a user's token ids: the name if it is short and plain, or else its hash."""
     if re.fullmatch(_PLAIN_NAME_PATTERN, user):
         return f"{user}~"
     return f"+{sha256(user.encode()).hexdigest()[:32]}~"

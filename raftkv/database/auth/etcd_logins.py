@@ -1,10 +1,10 @@
 """Login tokens, which clients of etcd's API obtain in exchange for a password.
 
 Tokens are recorded in the state machine's *login table*. Like the log, it contains only their digests. A node
-accepts a token until it has been idle on that node for an hour, or the password changes.
+accepts a token until it has been idle on that node for an hour, the table evicts it, or the password changes.
 
-A user's logins in quick succession share one token. This prevents a user who logs in repeatedly, even without
-any permissions, from filling the log or evicting other users' tokens from the login table.
+A user's logins on one node in quick succession share one token. This limits how fast a user, even one without
+any permissions, can fill the log or evict other users' tokens from the login table.
 """
 
 from __future__ import annotations

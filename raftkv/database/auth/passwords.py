@@ -1,9 +1,9 @@
 """Password hashing with scrypt, and rate limiting against brute-force attacks.
 
-Hashing deliberately takes a fraction of a second and 16 MiB, so it runs in a thread, one password at a time.
-The queue of pending checks is bounded, and one client address may fill at most half of it. Concurrent logins
-with the same user and password share one check. Failures are counted per client address and per *source* (an
-address and a user name), so that one client can't lock out another.
+Hashing deliberately takes a fraction of a second and 16 MiB, so checks run in a thread, one at a time. The
+queue of pending checks is bounded, and one client address may fill at most half of it. Concurrent logins with
+the same user and password share one check. Failures are counted per client address and per *source* (an
+address and a user name), so that a client can't lock out those at other addresses.
 """
 
 from __future__ import annotations
@@ -94,8 +94,8 @@ def _format_scrypt_hash(salt: bytes, digest: bytes) -> str:
 def verify_password(password: str, stored_hash: str) -> bool:
     """Return whether ``password`` matches ``stored_hash``.
 
-    Pass an empty ``stored_hash`` for an unknown user. It never matches, but takes just as long, so that the
-    timing doesn't reveal which users exist.
+    Pass an empty ``stored_hash`` for an unknown user. It never matches, but takes as long as a real scrypt
+    hash, so that the timing doesn't reveal which users exist (except those with an imported bcrypt hash).
     """
     # Hashes that were imported from etcd use bcrypt.
     if stored_hash.startswith("$"):

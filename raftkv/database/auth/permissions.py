@@ -169,8 +169,8 @@ def add_permission(permissions: Iterable[Permission], granted: Permission) -> li
 def remove_permission(permissions: Iterable[Permission], revoked: Permission) -> list[Permission]:
     """Return ``permissions`` without the actions of ``revoked`` on exactly the same range.
 
-    Raises ``BadRequest`` if a wider permission would still allow any of these actions, because the revocation
-    would appear to protect the keys without doing so.
+    Raises ``BadRequest`` if a wider permission would still allow one of these actions on that whole range,
+    because the revocation would appear to protect the keys without doing so.
     """
     remaining = []
     for permission in permissions:

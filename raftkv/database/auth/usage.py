@@ -13,7 +13,7 @@ from typing import NamedTuple
 from raftkv.errors import UserLimitExceeded
 from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota, format_share_exhausted
 
-# The limit on a user's streaming calls to etcd's API is ``UserLimits.watches`` plus this number.
+# If ``UserLimits.watches`` is set, it also limits each kind of etcd streaming call, with this many to spare.
 _SPARE_STREAMS = 8
 
 
@@ -40,7 +40,7 @@ class UserLimits(NamedTuple):
 class UsageLimiter:
     """Enforces one user's limits on this node, across all of the user's credentials.
 
-    Exceeding a limit raises ``UserLimitExceeded``.
+    Exceeding the limit on requests, connections or watches raises ``UserLimitExceeded``.
     """
 
     def __init__(self) -> None:

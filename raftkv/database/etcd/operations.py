@@ -292,7 +292,7 @@ class EtcdOperations:
         await self._keyspace.execute(EtcdEnvelope(EtcdAlarm(member, kind, is_raised)), deadline=deadline)
 
     async def open_mvcc_snapshot(self) -> MvccSnapshot:
-        """Return all key versions that this node has. Raises ``TooManyRequests``."""
+        """Return the key versions that this node has in memory. Raises ``TooManyRequests``."""
         self.require_admin()
         return await MvccSnapshot.from_machine(self._machine)
 

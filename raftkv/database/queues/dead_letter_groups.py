@@ -81,7 +81,8 @@ def extract_task_name(job: StoredDeadLetter) -> str:
 def extract_error_type(job: StoredDeadLetter) -> str:
     """Return the exception name from an error such as ``OSError('full')`` or ``shop.Declined: card 7``.
 
-    Any other error is its own type, so that unrelated failures don't share a group.
+    This is the text before the first ":" or "(". An error without such a prefix is its own type, so that
+    unrelated failures don't share a group.
     """
     error = job.failure.error[:MAX_LABEL_CHARACTERS]
     return _ERROR_TYPE_END.split(error, maxsplit=1)[0].strip() or error

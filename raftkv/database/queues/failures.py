@@ -52,7 +52,7 @@ class FailureRecord(NamedTuple):
         return self._replace(error=error, traceback="", worker="", started="")
 
     def with_error_type_only(self) -> FailureRecord:
-        """Return a copy in which the message after the error type is replaced by an ellipsis."""
+        """Return a copy in which the message after the error type is replaced by "...", line by line."""
         return self._replace(error=_ERROR_MESSAGE_RE.sub(r"\1...", self.error))
 
     @staticmethod

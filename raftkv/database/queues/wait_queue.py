@@ -1,10 +1,11 @@
-"""The requests that long-poll for a job on this node, in arrival order. Waiting causes no writes.
+"""The requests that long-poll for a job on this node, normally in arrival order. Waiting causes no writes.
 
-Only the first waiter watches the stored jobs. When a job is available, it stops waiting and starts a *claim*:
-a write that assigns a job to its worker. The next waiter takes over, but keeps waiting until there are more
-jobs than in-flight claims. A new job therefore wakes only one request per node, however many are waiting.
+The first waiter watches the stored jobs. When a job is available, it stops waiting and starts a *claim*: a
+write that assigns a job to its worker. The next waiter takes over, but keeps waiting until there are more
+jobs than in-flight claims. A new job therefore ends only one worker's wait per node, however many are
+waiting.
 
-As a shortcut, a job that is added through this node is announced to the first waiter before it is written
+As a shortcut, a job that is added through this node can be announced to the first waiter before it is written
 (``announce_jobs``), so that the job and its claim can share a log entry.
 """
 

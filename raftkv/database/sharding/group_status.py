@@ -106,7 +106,7 @@ async def save_shard_owners(
 ) -> ShardOwnerTable:
     """Store ``owners``, which were derived from ``base_table``, and return the resulting table.
 
-    Skip the shards whose entries have changed since ``base_table``.
+    Skip the shards whose entries have changed since ``base_table``, or all shards if a group was replaced.
     """
 
     def update_unchanged_owners(table: ShardOwnerTable) -> ShardOwnerTable:

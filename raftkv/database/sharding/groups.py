@@ -48,8 +48,8 @@ T = TypeVar("T")
 # The version that a group reports if it has no copy of the table or accounts.
 NO_COPY_VERSION = -1
 
-# Limits on the account changes (users, roles and tokens) in one command, because the state machine limits the
-# work that a command may do.
+# A command of account changes (users, roles and tokens) ends once it reaches either limit, because the state
+# machine limits the work that a command may do.
 _MAX_CHANGES_PER_COMMAND = 100
 _MAX_BYTES_PER_COMMAND = 256 << 10
 
@@ -100,7 +100,7 @@ class ShardAdminHost(Protocol):
 
 
 class GroupRpcHandler:
-    """Serves RPCs for the local group. Invoke the methods through ``call``, which adds a read barrier."""
+    """Serves RPCs for the local group. Invoke them through ``call``, which adds a read barrier if needed."""
 
     def __init__(self, host: ShardAdminHost, machine: KvMachine, change_table: TableUpdater) -> None:
         self._host = host
@@ -144,7 +144,7 @@ class GroupRpcHandler:
         return b"" if table is None else table.encode()
 
     async def is_empty(self, *, deadline: float) -> bool:
-        """Return whether the group has neither keys nor leases."""
+        """Return whether the group has neither client keys nor leases."""
         first_row = next(self._machine.store.iter_rows(FIRST_KEY, None), None)
         if first_row is not None:
             return False
@@ -271,8 +271,8 @@ class GroupRpcHandler:
     ) -> None:
         """Store the home cluster's table and accounts, each only if it is newer than this group's copy.
 
-        If ``accounts`` is given, wait until the group's nodes have applied them. Raises ``InvalidMoveStep``
-        if the group follows another home cluster.
+        If ``accounts`` is given, wait up to two seconds for the group's connected nodes to apply them. Raises
+        ``InvalidMoveStep`` if the group follows another home cluster.
         """
         is_stored = False
         while not is_stored:

@@ -277,7 +277,7 @@ class ShardLocator:
         return False
 
     def require_local_range(self, start: bytes, end: bytes | None) -> int | None:
-        """Check that this group serves a range, and return its shard (None in an unsharded store).
+        """Check that this group serves a range, and return its shard (None if it has none).
 
         Raises ``CrossShard`` if the range spans several shards.
         """
@@ -315,7 +315,7 @@ class ShardLocator:
         return shard
 
     def _record_batch_load(self, shards: GroupShardState, commands: Sequence[BatchableCommand]) -> None:
-        """Count a batch's commands in the load of the shard that they all belong to."""
+        """Count all of a batch's commands in the load of the first command's shard."""
         if not commands:
             return
         # Load statistics are best effort. An invalid command is rejected later, when it is applied.

@@ -429,7 +429,7 @@ class RestoreConfirmer:
     ) -> None:
         """Fence the old incarnations that respond, so that they permanently stop serving.
 
-        The others learn that they were replaced when they next report to any group.
+        The others learn that they were replaced when they next report to a group that has the new table.
         """
         probe_deadline = _compute_probe_deadline(deadline)
         old_identities = {

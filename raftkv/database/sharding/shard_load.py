@@ -26,7 +26,7 @@ _MAX_SCAN_WAIT_S = 1.0
 
 
 class ShardStats(NamedTuple):
-    """A shard's load: reads and writes since node startup, key count, and size of keys and values."""
+    """A shard's load: reads and writes since node startup, key count, and stored size with metadata."""
 
     requests: int
     keys: int
@@ -56,7 +56,7 @@ class ShardLoadTracker:
         self._next_scan_at_s = 0.0
 
     async def get_stats(self) -> list[ShardStats]:
-        """Return each shard's load. Sizes are at most a minute old, unless the scan takes over a second."""
+        """Return each shard's load. Sizes are cached for a minute, and stay stale during a slow rescan."""
         loop = asyncio.get_running_loop()
         if (
             self._size_scan_task is None or self._size_scan_task.done()

@@ -68,13 +68,13 @@ _REQUEST_SIZE_MARGIN_BYTES = 512 << 10
 _MAX_STREAM_FIELDS_BYTES = 4 << 10
 # Memory overhead of a queued request, in addition to its own bytes.
 _MESSAGE_OVERHEAD_BYTES = 64
-# When memory runs out, a client that has unread responses gets no further response above this size.
+# When memory runs out, a client that has unread responses may be denied responses above this size.
 _SLOW_READER_RESPONSE_BYTES = 4 << 10
 
 # A large message is sent in parts of about this size, waiting for the client to read each part.
 PART_BYTES = 512 << 10
 
-# A message may keep encoded chunks in memory up to an eighth of the byte budget.
+# A large message keeps its encoded chunks in memory until it has reached an eighth of the byte budget.
 _CHUNK_BUDGET_DIVISOR = 8
 
 # Maximum total size of one stream's queued requests.
@@ -303,7 +303,7 @@ class EtcdCall:
         return lacks_credentials or database.sharding.shards is not None
 
     def record_audit_and_stats(self, error: GrpcError | None = None) -> None:
-        """Record the call in the audit log, if enabled, and in ``RequestStats``.
+        """Record the call in the audit log, if enabled, and in ``RequestStats``, if sampled. Skip probes.
 
         Also clear ``operation`` and ``audit_query``, for a stream's next request.
         """
@@ -595,7 +595,7 @@ class EtcdCall:
         return list(filter(None, await TimeSlicer().collect(chunks)))
 
     def encode_or_defer_chunk(self, encode: Callable[[], bytes]) -> Chunk:
-        """Encode one chunk of a message, and keep the bytes only if memory is plentiful.
+        """Encode one chunk of a message, and keep the bytes if the response is small or memory is plentiful.
 
         A message starts with its length, so all chunks must be encoded before the first is sent. If memory is
         scarce, only the chunk's size is kept, and the chunk is encoded again when it is sent.

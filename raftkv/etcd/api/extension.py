@@ -1,6 +1,7 @@
 """The extension that serves etcd's API on the client port.
 
-The implementation is imported on first use, so it costs no memory on a node without etcd clients.
+The implementation is imported on first use, so it costs no memory until an etcd path is requested or an
+HTTP/2 client connects.
 """
 
 from __future__ import annotations

@@ -59,7 +59,8 @@ _MAX_FLUSH_BYTES = 1 << 20
 # The memory that a call is assumed to use. Messages up to this size aren't charged individually.
 _BASE_CALL_BYTES = 4 << 10
 
-# Concurrent calls per connection that are accepted even if the byte budget is exhausted.
+# Concurrent calls per connection that are accepted even if the byte budget is exhausted, provided that the
+# client has no unread responses.
 _GUARANTEED_CALLS = 8
 _SETTINGS = {
     ngh2.Setting.MAX_CONCURRENT_STREAMS: 10_000,
@@ -267,7 +268,7 @@ class GrpcConnection(asyncio.Protocol):
 
     @property
     def has_pausable_streams(self) -> bool:
-        """Whether the connection has streams that must stay open even if the client stops reading."""
+        """Whether the connection has streams that may stay open even if the client stops reading."""
         return any(call.method.is_long_running for call in self.calls.values())
 
     @property

@@ -248,7 +248,7 @@ def _wait_for_consistency(call: EtcdCall, *, is_serializable: bool) -> Awaitable
     if is_serializable:
         return call.database.wait_until_fresh(_STALE, call.deadline_from_now)
     if call.shared_read_barrier is not None:
-        # ``ReadBatcher`` has already started one barrier for several calls.
+        # ``ReadBatcher`` has already waited for one barrier for several calls.
         return call.shared_read_barrier
     return call.context.node_interface.read_barrier(call.deadline_from_now)
 

@@ -168,11 +168,15 @@ async def observe(call: EtcdCall, request: Message) -> None:
 async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease_id: int, value: bytes | None) -> KeyAndItem:
     """Join the wait queue, and return the caller's key and its item once that key is first.
 
-    If ``lease_id`` is 0, a new lease is granted. Otherwise, a retried call keeps its position. ``value`` is
-    the candidate's value in an election, or None for a lock.
+    If ``lease_id`` is 0, a new lease is granted. Otherwise, a retried call keeps its position if its key
+    still exists. ``value`` is the candidate's value in an election, or None for a lock.
 
-    A failed call leaves the queue before it reports the error, because many clients don't retry. If a
-    shutdown interrupts the call when its key already holds the lock, the call may still succeed.
+    A failed or cancelled call tries to leave the queue before it reports the error, because many clients
+    don't retry:
+
+    - If this call granted the lease, it revokes that lease.
+    - If the client supplied the lease, the call deletes its key, unless that key is already first. A first
+      key normally stays, and the call even succeeds during a shutdown. See ``_leave_queue_after_error``.
     """
     head_query = _make_queue_head_query(call, name)
 
@@ -201,7 +205,7 @@ async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease_id: int, value: b
     except NoSuchLease as error:
         raise GrpcError(StatusCode.UNKNOWN, to_grpc_error(error).detail) from None
     except (asyncio.CancelledError, RaftkvError) as error:
-        # If the cleanup fails too, report the original error.
+        # Wait for the enqueuing write, and then leave the queue. If either fails, report the original error.
         with suppress(RaftkvError):
             enqueue_result = await enqueue_task
             if has_client_lease:
@@ -219,7 +223,11 @@ async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease_id: int, value: b
 async def _leave_queue_after_error(
     call: EtcdCall, head_query: EtcdRange, key: bytes, written_revision: int | None, error: BaseException
 ) -> Item | None:
-    """Delete ``key`` if that is safe. Return its item if the call must report success despite ``error``.
+    """Clean up after a failed call with the client's lease. Return an item if the call must succeed anyway.
+
+    - If ``key`` isn't first, it is deleted.
+    - If it is first and the node is shutting down, it stays. Only this case returns its item.
+    - Otherwise it stays too, unless this call created it and ``error`` is ``PermissionDenied``.
 
     ``written_revision`` is the revision at which this call wrote ``key``, or None if it didn't have to.
     """
@@ -259,7 +267,7 @@ def _make_enqueue_txn(key: bytes, lease_id: int, value: bytes | None) -> EtcdTxn
 
 
 async def _leave_queue_unless_first(call: EtcdCall, head_query: EtcdRange, key: bytes) -> Item | None:
-    """Delete ``key`` and return None, unless it is first in the queue by now. In that case, return its item.
+    """Delete ``key`` unless it is first. Return its item if it was kept, or None if it has left the queue.
 
     The first key is kept because the client may have acquired the lock through another node.
     """

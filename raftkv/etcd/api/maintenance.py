@@ -112,7 +112,7 @@ async def activate_no_space_alarm(call: EtcdCall) -> None:
     """Activate the NOSPACE alarm after a write has exceeded the quota."""
     context = call.context
 
-    # If this fails, the next write tries again.
+    # If this fails, the next write that exceeds the quota tries again.
     with suppress(RaftkvError):
         await context.database.etcd.set_alarm(
             context.member_id, NO_SPACE, call.deadline_from_now, is_raised=True

@@ -7,12 +7,14 @@ time out.
 
 Invariants:
 
-- The node never closes a stream with status OK, because clients would treat that as final and not resume.
-- Many clients never resume at all, so a stream survives outages, and is paused rather than closed while its
-  client isn't reading.
+- Except in ``reject_watches``, the node never closes a stream with status OK, because clients would treat
+  that as final and not resume.
+- Many clients never resume at all. A stream therefore survives outages, unless its client sent ``hasleader``.
+  If memory allows, it is paused rather than closed while its client isn't reading.
 - A progress notification (a message without events) guarantees that all events up to its revision were sent.
 - An event is identical on all nodes. If this node lacks the history, the watch waits for it or fails.
-- Each event is encoded once for all streams (``EtcdServerContext.event_cache``).
+
+Streams share their encoded events through a cache (``EtcdServerContext.event_cache``).
 """
 
 from __future__ import annotations
@@ -58,7 +60,7 @@ _CURRENT_REVISION = 0
 # Once a message reaches this size, the next revision starts a new message.
 _FULL_MESSAGE_BYTES = 1 << 20
 
-# Upper bound on an event's size, excluding its keys and rows.
+# Upper bound on an event's protobuf size, excluding its keys and rows.
 _EVENT_OVERHEAD_BYTES = 100
 
 # Memory per change that is waiting to be encoded.
@@ -449,7 +451,7 @@ class _WatchStream:
 
         A full message ends only between revisions. For example, if revisions 7, 8 and 9 have 600 KiB each,
         the messages are [7, 8] and [9]. If the client accepts *fragments*, a message also ends before it
-        exceeds ``--max-request-bytes``, even within a revision.
+        exceeds ``--max-request-bytes``, even within a revision. A single event is never split.
         """
         excluded_types = subscription.excluded_types
         with_previous = subscription.with_previous
@@ -536,7 +538,7 @@ class _WatchStream:
 
 
 def _estimate_event_bytes(change: Change, *, with_previous: bool = True) -> int:
-    """Return an upper bound on the size of a change's event."""
+    """Return an upper bound on the size of a change's event in protobuf. JSON can be larger."""
     _, key, old_row, new_row = change
     previous_bytes = len(old_row or b"") if with_previous else 0
     # The key appears twice: with the new value, and with the previous one.

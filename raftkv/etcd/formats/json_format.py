@@ -229,7 +229,7 @@ def _parse_first_json_value(text: str) -> Any:
 
 
 def _translate_syntax_error(text: str, error: json.JSONDecodeError) -> str:
-    """Return the message that Go's parser gives for the same syntax error."""
+    """Return Go's message for the same syntax error. It is exact only for common errors."""
     position, explanation = _locate_syntax_error(text, error)
     if position >= len(text) or error.msg.startswith("Unterminated"):
         return "unexpected EOF"

@@ -21,7 +21,11 @@ class SecuritySettings(NamedTuple):
 
 
 def probe_security_settings(client: Client) -> SecuritySettings:
-    """Return the settings of the cluster's least secure node. Raises ``RaftkvError``."""
+    """Return the cluster's security settings. Raises ``RaftkvError``.
+
+    Certificates count as required if all responding nodes require them, and TLS as used if all of the
+    client's endpoints use it.
+    """
     requires_credentials = client.imports.requires_credentials()
     with ThreadPoolExecutor() as threads:
         probes = threads.map(partial(client.nodes.status, timeout=_STATUS_TIMEOUT_S), client.nodes.urls())

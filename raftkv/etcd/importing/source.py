@@ -29,7 +29,7 @@ class EtcdSourceClient:
     """Reads from a running etcd. Failed calls raise ``EtcdSourceError``. Pass ``user=""`` for no login."""
 
     def __init__(self, urls: Sequence[str], tls_settings: TlsSettings, user: str, password: str) -> None:
-        # Calls go to the first URL. The list is rotated after a failure.
+        # Calls go to the first URL. ``_call_with_failover`` rotates the list before each retry.
         self._urls = list(urls)
         self._tls_settings = tls_settings
         self._tls_loader = TlsContextLoader(tls_settings)
@@ -44,7 +44,7 @@ class EtcdSourceClient:
         return int(self._call_with_failover("KV.Range", key=b"\0", revision=read_at_revision).header.revision)
 
     def find_compact_revision(self, min_revision: int, max_revision: int) -> int:
-        """Binary-search for the oldest readable revision, which is that of etcd's last compaction."""
+        """Binary-search between the bounds for etcd's oldest readable revision: its last compaction."""
 
         def is_readable(revision: int) -> bool:
             try:

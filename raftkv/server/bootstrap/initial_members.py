@@ -215,7 +215,7 @@ class ClusterBootstrap:
         return encode_bootstrap_message(self._local_description)
 
     def _can_accept_cluster(self, new_cluster: InitialClusterState) -> bool:
-        """Return whether ``new_cluster`` lists both this node's and the creator's current data directory.
+        """Return whether ``new_cluster`` lists this node's data directory, and the creator's if known.
 
         This rejects outdated announcements. Suppose that the creator announces a cluster from directory A,
         loses its disk, and polls from directory B. This node responds that it is empty, so the creator may

@@ -3,7 +3,8 @@
 - If the data directory already belongs to a cluster, the node uses that cluster.
 - With ``--cluster``, the node bootstraps a cluster together with the other initial members.
 - With ``--join``, the node fetches the cluster's id and members from the given URLs.
-- With both options, the node joins the cluster if it exists, and bootstraps it otherwise.
+- With both options, the node joins the cluster if it exists, and bootstraps it otherwise. However, a node
+  with restored data always bootstraps, and any other node that is alone in ``--cluster`` always joins.
 
 Discovery normally runs only once. Afterwards, the cluster id is stored in the data directory, and the
 membership in the log. Only a node that hasn't received any data yet repeats it, and switches clusters if
@@ -197,7 +198,7 @@ async def run_in_thread_shielded(work: Callable[[], _Result]) -> _Result:
 async def _discover_cluster(
     urls: Sequence[str], discovery: ClusterDiscovery, logged_errors: dict[str, str] | None
 ) -> tuple[str, dict[NodeId, str]] | None:
-    """Return the cluster id and peer addresses from the first URL that responds, or None if all fail.
+    """Return the cluster id and peer addresses from the first valid response, or None if all URLs fail.
 
     ``logged_errors`` holds the last error logged for each URL, to avoid repeating it. None disables logging.
     """

@@ -131,7 +131,8 @@ async def restore_in_subprocess(config: Config, directory: Path, restore_time: s
     Return the time that was restored, or "" if the backup covers only a single point in time. This runs
     ``raftkv restore`` as a subprocess, which can be killed at any time and releases all its memory on exit.
 
-    Raises ``FatalNodeError`` with ``EXIT_UNUSABLE`` if the disk is full, and ``EXIT_NO_BACKUP`` otherwise.
+    If the subprocess fails, raises ``FatalNodeError`` with ``EXIT_NO_BACKUP``, or passes on its
+    ``EXIT_UNUSABLE``, as for a full disk.
     """
     options = {
         "data-dir": directory,

@@ -44,7 +44,7 @@ from raftkv.state_machine.store.row import MAX_REVISION
 from raftkv.storage.bootstrap import InitialClusterState
 from raftkv.storage.identity import NodeIdentity
 
-# The length limit of each string in a received message.
+# The length limit of each string in a received message, except for the encoded log entries.
 _MAX_TEXT_CHARS = 2048
 
 # How much of the log is read to find the first entries for a late initial member.

@@ -29,7 +29,8 @@ from raftkv.state_machine.store.row import MAX_REVISION
 _COVERAGE_FIELD = "history"
 _ARCHIVE_UNUSABLE_FIELD = "history_blocked"
 
-# A member that sends no report for this long counts as dead, and isn't waited for.
+# A member that sends no report for this long counts as dead. It is waited for only if it replaces the leaving
+# member.
 _MAX_REPORT_AGE_MS = 5_000.0
 
 

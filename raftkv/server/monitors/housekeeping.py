@@ -59,7 +59,7 @@ class LeaderHousekeeper:
         self.min_trim_revision = 0
 
     def after_turn(self) -> None:
-        """Log the feature level if it has changed. Called after each iteration of the node's Raft loop."""
+        """Log the feature level if it has changed. Called after the node has applied entries."""
         if self._machine.feature_level != self._logged_feature_level:
             self._logged_feature_level = self._machine.feature_level
             logger.info(
@@ -131,7 +131,10 @@ class LeaderHousekeeper:
         return Tick() if needs_timestamp else None
 
     def _next_trim_command(self, cluster_time_ms: int) -> TrimHistory | None:
-        """Return a ``TrimHistory`` if the history exceeds its limits or disk space is needed, else None."""
+        """Return a ``TrimHistory`` if the history exceeds its limits or disk space is needed, else None.
+
+        During and shortly after an import from etcd, only a cluster-wide lack of space causes a trim.
+        """
         machine = self._machine
         history = self._machine.store.history
         if self._should_drop_history:

@@ -110,7 +110,7 @@ class MemberTracker:
             await asyncio.gather(self._register_task, return_exceptions=True)
 
     def after_turn(self, ready: Ready) -> None:
-        """Log a membership change, and update the peer connections. Called after each driver iteration."""
+        """Log a membership change, and update the peer connections. Called after a driver iteration."""
         membership = ready.membership
         if membership is None:
             # This iteration didn't change the membership.
@@ -308,7 +308,7 @@ class MemberTracker:
 
 
 def _was_ever_member(node: ConsensusNode) -> bool:
-    """Return whether this node appears in any membership in its log or snapshot."""
+    """Return whether this node appears in any membership in its in-memory log or snapshot."""
     local_id = node.node_id
     if any(local_id in membership.members for membership in node.possible_memberships):
         return True

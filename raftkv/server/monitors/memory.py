@@ -103,7 +103,7 @@ class MemoryMonitor:
             logger.info("Quota set from the smallest member", quota_bytes=budget.store_bytes, member=member)
 
     def after_turn(self) -> None:
-        """Update the quota's overhead estimate and the backpressure, after each turn of the driver loop."""
+        """Update the quota's overhead estimate and the backpressure, after entries have been applied."""
         quota = self.quota
         machine = self._context.machine
         # Overhead counts only towards a quota that is derived from memory, not towards ``--quota-bytes``.

@@ -109,7 +109,10 @@ class RejectionMonitor:
         self._has_triggered_stop = False
 
     def acknowledged_index(self, peer: NodeId) -> int:
-        """Return the highest committed index that ``peer`` has acknowledged to this process, or 0 if none."""
+        """Return the highest committed index that ``peer`` is known to have acknowledged, or 0 if none.
+
+        Acknowledgements are sampled while this node is the leader, and forgotten on restart.
+        """
         self._record_acknowledgements()
         incarnation = self._node.membership.get_incarnation(peer)
         return 0 if incarnation is None else self._acked_index_by_directory_id.get(incarnation.directory, 0)

@@ -4,12 +4,12 @@ A *group* is one of the Raft clusters of a sharded store.
 
 Rules (``docs/decisions/38-requests-between-groups.md``):
 
-- Each request identifies its sending and receiving group in headers. A response that doesn't identify the
-  intended receiver as its sender counts as a node failure, whatever its status.
+- Each request identifies its sending group and, if known, its receiving group in headers. A response that
+  doesn't identify the intended receiver as its sender counts as a node failure, whatever its status.
 - A node that hasn't responded within the last second must pass a health check before it gets a request. A
   hung node, or an unrelated server at its address, therefore affects at most one second of writes.
-- Each node is tried once, and recently failed nodes are tried last. A request that may have been applied is
-  retried on another node only if it is idempotent.
+- Each node is tried once, not counting attempts on an idle connection that it had closed. Recently failed
+  nodes are tried last. A write that may have been applied is retried only if it is idempotent.
 - The remaining time is passed to the receiving node, which is responsible for responding within it.
 - A node uses its own permissions only for its own RPCs. When it forwards a user's request, its credentials
   only prove that it is a node.
@@ -73,10 +73,10 @@ _HEALTH_CHECK_STAGGER_S = 0.1
 # Extra time to wait after the deadline, because a node that times out sends its error only at the deadline.
 _DEADLINE_GRACE_S = 0.1
 
-# No other node is tried if less than this fraction of the timeout remains.
+# Once a sent request has failed, it isn't retried if less than this fraction of the timeout remains.
 _MIN_TIMEOUT_FRACTION_FOR_RETRY = 0.1
 
-# This limit is never reached, because each node has at most one check running.
+# Far more than is normally needed, because each node has at most one check running.
 _MAX_CONCURRENT_HEALTH_CHECKS = 1024
 
 # By default, nodes reject a longer timeout.
@@ -124,7 +124,7 @@ class HttpGroupTransport:
         """Create the connection pools.
 
         ``get_tls_context`` is None if this node has no certificate. ``max_connections`` is the total limit
-        across all groups.
+        across all groups, not counting health checks.
         """
         self._credentials = Credentials(get_root_tokens)
         self._has_certificate = get_tls_context is not None

@@ -79,10 +79,11 @@ class SnapshotCoordinator:
         # Whether a snapshot from the leader is being written.
         self.is_receiving = False
 
-        # When the leader's snapshot was last rejected for lack of disk space; None once one is installed.
+        # When the leader's snapshot was last rejected for lack of disk space. None once one is installed, or
+        # the rejection has expired.
         self._disk_full_rejection_at_s: float | None = None
 
-        # The size of the largest entry since startup.
+        # The size of the largest entry committed since startup.
         self.largest_entry_bytes = 0
 
     # -- taking snapshots ----------------------------------------------------------------------------------
@@ -90,7 +91,8 @@ class SnapshotCoordinator:
     def after_turn(self, ready: Ready) -> None:
         """Count the newly committed entries, and start a snapshot if one is due.
 
-        Must be called after every iteration of the node's driver loop, with the consensus core's output.
+        Must be called with every ``Ready`` (the consensus core's output) that commits entries or installs a
+        snapshot.
         """
         if ready.installed_snapshot is not None:
             self._compactor.applied_bytes = 0
@@ -109,7 +111,10 @@ class SnapshotCoordinator:
             self._get_or_start_task()
 
     async def take_snapshot(self) -> DurableSnapshot:
-        """Take a snapshot now, or wait for the snapshot in progress. Raises ``SnapshotFailed``."""
+        """Take a snapshot unless the newest is up to date, or wait for the snapshot in progress.
+
+        Raises ``SnapshotFailed``.
+        """
         has_data = self._replica.last_applied > 0
         if self._task is None and has_data and self.newest_snapshot.meta.index == self._replica.last_applied:
             return self.newest_snapshot
@@ -155,8 +160,8 @@ class SnapshotCoordinator:
         log_entries_at_start = self.policy.entries_since_snapshot
         try:
             if self.policy.is_disk_nearly_full:
-                # Free disk space first. An error means that the newest snapshot is corrupt, so a new one is
-                # needed anyway.
+                # Free disk space first. Continue after an error: if the newest snapshot is corrupt, a new one
+                # is needed anyway.
                 with suppress(FatalNodeError):
                     await self._verify_newest_and_prune()
             snapshot = await self.exporter.export()

@@ -27,7 +27,7 @@ class SnapshotSubsystem:
         self.receiver = SnapshotReceiver(context, self.coordinator)
 
     def after_turn(self, ready: Ready) -> None:
-        """Start the snapshots and transfers that are due. Called after each driver iteration."""
+        """Start the snapshots and transfers that are due. Called after driver iterations with changes."""
         self.coordinator.after_turn(ready)
         self._sender.after_turn(ready)
 

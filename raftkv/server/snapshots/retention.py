@@ -1,11 +1,11 @@
 """Decides how much of the log a leader retains in memory for lagging members.
 
-Without retention, a member on a slow link would never catch up: by the time its snapshot arrived, the entries
+Without retention, a member on a slow link might never catch up: by the time its snapshot arrived, the entries
 after that snapshot would have been compacted.
 
-Entries are retained only for a member that is making progress: it is receiving a snapshot, or has
-acknowledged new entries within ``STALL_TIMEOUT_S``. Nothing is retained for a disconnected member, because it
-may never come back.
+Entries are retained only for a member that is making progress: it is receiving or installing a snapshot, or a
+compaction has seen its acknowledged index change within ``STALL_TIMEOUT_S``. A disconnected member's
+acknowledgements don't count, because it may never come back.
 
 In the same way, every node retains entries for the continuous backup that most recently read its log.
 """

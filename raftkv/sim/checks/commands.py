@@ -105,7 +105,7 @@ class GeneratedCommand:
 
     first_sent_at_ms: float
 
-    # A unique value that is written if and only if the command is applied. Only a single put without an
+    # A unique value that is written if and only if the command succeeds. Only a single put without an
     # idempotency key has one.
     unique_value: bytes | None = None
 
@@ -361,7 +361,7 @@ class CommandGenerator:
         return b"v%d:" % self._unique_counter + bytes(padding_bytes)
 
     def _draw_expensive_operation(self) -> Operation:
-        """Return an operation whose cost is close to the work limit."""
+        """Return an operation on the expensive keys, whose cost may approach or exceed the work limit."""
         random = self._random
         lease = self._random.choice(self.recent_leases)
         match random.randrange(5):

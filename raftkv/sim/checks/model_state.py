@@ -41,7 +41,7 @@ class KeyVersion(NamedTuple):
     mod_revision: int
     value: bytes | None
     create_revision: int
-    version: int  # the number of writes since the key was created
+    version: int  # the number of revisions that have written the key since its creation
     lease: int  # the lease id, or 0 for none
 
 
@@ -206,15 +206,14 @@ class ModelWorkBudget:
     independently, here and in ``model.py``:
 
     - The budget starts at the work limit that the log entry carries. A command that exceeds it changes
-      nothing.
+      nothing. In a batch, this applies to each command separately.
     - Each operation, comparison and lease grant has a fixed cost. Reading and writing are charged per full
       KiB. Costs that don't depend on the store's contents are charged before the operation starts.
     - A range has a fixed cost, plus one step per 8 keys that its transaction has changed, plus a cost per row
-      that it visits or returns. A range that exceeds the budget uses all of it up.
+      that it visits or returns. If its rows exceed the budget, they use all of it up.
     - Outside a transaction, a single-key delete is exempt, and so is a put without a lease or TTL.
-    - A ``BatchCommand`` has a fixed cost per command (``PLAIN_OPERATION_COST``), in addition to the commands'
-      own
-      costs. In a batch, a read of less than a KiB is exempt too.
+    - A ``BatchCommand`` costs ``PLAIN_OPERATION_COST`` per command, in addition to the commands' own costs.
+      In a batch, a single-key read of less than a KiB is exempt too.
     """
 
     def __init__(self, remaining_steps: float) -> None:

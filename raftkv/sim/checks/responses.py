@@ -117,7 +117,7 @@ class ResponseChecker:
     def _check_revision_contains_writes(
         self, request: GeneratedCommand, sent_command: RequestCommand, result: Any
     ) -> None:
-        """Check that the revision in ``result`` contains all changes made by ``sent_command``.
+        """Check that the revision in ``result`` contains the puts and increments of ``sent_command``.
 
         A command creates at most one revision. For a batch, call this for each of its commands.
         """

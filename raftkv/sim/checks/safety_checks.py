@@ -3,9 +3,9 @@
 They cover the safety properties of the Raft paper (figure 3), durability, and the validity of membership
 changes. A failed check raises ``InvariantViolation``.
 
-The checks are incremental: their cost depends on what has changed, not on the size of the logs. For example,
-log matching follows by induction from the check that an (index, term) pair always identifies the same entry
-and the same predecessor.
+The frequent checks are incremental: their cost depends on what has changed, not on the size of the logs. For
+example, log matching follows by induction from the check that an (index, term) pair always identifies the
+same entry and the same predecessor.
 
 Terms:
 

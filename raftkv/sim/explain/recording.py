@@ -108,7 +108,7 @@ class ProtocolRecorder:
 
 
 def _make_dedup_key(event: StoryEvent) -> tuple[object, ...]:
-    """Return a key that is equal for events that differ only in time, or in nodes with identical logs."""
+    """Return a key that ignores an event's time, the peers' names, and all logs but its own node's."""
     return event.text, event.message, list(event.others.values()), event.logs.get(event.node)
 
 

@@ -101,8 +101,8 @@ class DiskFaults:
     def _try_flip_bit(self, server: SimServer, suffix: str | None = None) -> bool:
         """Flip a bit of synced data if that is safe for the cluster, and return whether a bit was flipped.
 
-        ``suffix`` selects the preferred type of file, ".log" or ".snap". Afterwards, the node must
-        refuse to start, repair the corruption, or fall back to an older snapshot.
+        ``suffix`` selects the preferred type of file, ".log" or ".snap". If the node later needs that data to
+        start, it must refuse to start, repair the corruption, or fall back to an older snapshot.
         """
         if not self._is_safe_to_corrupt(server):
             return False

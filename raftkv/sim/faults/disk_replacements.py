@@ -274,8 +274,7 @@ class DiskReplacementFaults:
         """Return whether all logs register a later incarnation or another directory than ``old_state``."""
         # The membership entry that made the copy stale, or None while the copy is acceptable.
         superseding_entry: Entry | None = None
-        # ``committed_entries`` is the cluster's current committed_entries log, which all disks and copies
-        # share.
+        # ``committed_entries`` is the cluster's current committed log, shared by all disks and copies.
         for entry in old_state.committed_entries:
             if entry.kind is EntryKind.CONFIG:
                 registered = decode_membership(entry.data).get_incarnation(server.name)

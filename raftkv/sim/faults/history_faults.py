@@ -117,7 +117,7 @@ class HistoryFaults:
         self._schedule_fault_end(partial(setattr, server.archive, "injected_error", None))
 
     def inject_slow_archive(self) -> None:
-        """Slow down a disk for a few seconds: slightly for the log, and severely for the archive."""
+        """Slow down a disk for a while: slightly for the log, and more for the archive."""
         server = self._injector.pick_server_from(self._injector.servers)
         self._world.record_story_event(server.name, "has a slow disk")
         server.archive.wakeup_delay_ms = self._injector.random.choice((200.0, 1_500.0))

@@ -111,7 +111,7 @@ class FaultInjector:
         """Call ``fail`` right after the current event, without any simulated time passing.
 
         The call increments the coverage counter named ``probe``. It is skipped if the server's current
-        process has exited by then.
+        process has exited by then, or fault injection has stopped.
         """
         process_number = server.process_number
 

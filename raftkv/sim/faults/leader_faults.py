@@ -293,7 +293,7 @@ class LeaderFaults:
         fork = self._current_fork = _LogForkState(leader, hub)
         self._cut_all_links_except(fork, (link for link in self._network.links if leader.name not in link))
         for number in range(1, MAX_FORK_ENTRIES + 1):
-            # Compacting revision 1 appends an entry that changes nothing.
+            # Compacting revision 1 appends an entry that changes no keys.
             append_noop = partial(leader.compact, 1, self._plan.request_timeout_ms)
             self._injector.call_later(number * self._plan.network.mean_delay_ms, append_noop)
         # Allow time for several elections, and then give up if the hub hasn't won.

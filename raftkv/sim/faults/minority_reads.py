@@ -33,7 +33,7 @@ class MinorityReadFaults:
         self._network = injector.network
 
     def inject_minority_reads(self) -> None:
-        """Partition a leader with one peer. If no peer is suitable, add a learner for the next attempt."""
+        """Partition a leader with one peer. If none is suitable, try to add a learner for next time."""
         leader = self._injector.pick_replaceable_leader()
         assert leader.consensus is not None
         membership = leader.consensus.membership

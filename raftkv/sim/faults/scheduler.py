@@ -69,7 +69,8 @@ class FaultScheduler:
             return
         self.attempted_faults += (fault,)
         self._world.record_story_event("", f"fault {fault.number} {fault.kind}")
-        # Each fault has its own seed, so that omitting one doesn't change the random choices of the others.
+        # Each fault has its own seed, so that omitting one doesn't change the random numbers with which the
+        # others start.
         self._injector.random = Random(fault.seed)
         method_name = f"inject_{fault.kind}"
         [family] = (candidate for candidate in self._fault_families if hasattr(candidate, method_name))

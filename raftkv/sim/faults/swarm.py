@@ -314,7 +314,8 @@ def maybe_add_disk_shortages(plan: SimulationPlan, random: Random) -> Simulation
 def maybe_add_corrupt_snapshots(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Make leaders send corrupt snapshots to their followers (``disk_faults.py``).
 
-    All other faults are omitted, because the sender must remain the leader until it has read the snapshot.
+    The faults drawn so far are dropped, because the sender must remain the leader until it has read the
+    snapshot.
     """
     changes_members = plan.spare_count or plan.replaces_members
     if changes_members or plan.size < 3 or not _is_selected(random, probability=0.025):
@@ -360,7 +361,8 @@ def maybe_add_gray_failures(plan: SimulationPlan, random: Random) -> SimulationP
 def min_bandwidth_bytes_per_ms(limits: RaftLimits, timing: RaftTiming) -> float:
     """Return the lowest bandwidth per connection at which large messages must not cause an election.
 
-    The result scales with ``limits`` and ``timing``. For the defaults, it corresponds to a 10 Mbit/s link.
+    The result scales with ``limits`` and ``timing``. For the defaults, it is about 5 Mbit/s, or 10 Mbit/s for
+    both connections of a link.
     """
     heartbeat_tolerance_ms = timing.election_timeout_min_ms - timing.heartbeat_ms
     return limits.max_urgent_bytes / (_MAX_HEARTBEAT_DELAY_FRACTION * heartbeat_tolerance_ms)

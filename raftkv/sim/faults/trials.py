@@ -153,8 +153,8 @@ def _run_hung_disk_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) ->
 def _run_low_bandwidth_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> None:
     """Limit the bandwidth of all links while clients write large and small values.
 
-    Sending a large value takes longer than the election timeout. Even so, there must be no election, no entry
-    may overtake earlier entries, and no entry may be appended twice.
+    Sending a large value can take longer than the election timeout. Even so, there must be no election, no
+    entry may overtake earlier entries, and no uncommitted batch may be appended again.
     """
     leader = _find_leader(servers)
     elections_before = sim.safety_checker.election_count
@@ -182,7 +182,7 @@ def _count_append_rejections(sim: ClusterUnderTest, servers: Sequence[SimServer]
 def _run_large_value_load(
     sim: ClusterUnderTest, servers: Sequence[SimServer], leader: SimServer, bytes_per_ms: float
 ) -> None:
-    """Send requests to all ``servers`` for a while, and check that the leader appends none of them twice.
+    """Send requests to all ``servers`` for a while, and check that no uncommitted batch is appended again.
 
     The load is throttled, because a leader that is the only voter could commit more than its links can carry.
     """
@@ -356,7 +356,7 @@ def _try_consume_disk_budget(server: SimServer) -> bool:
 
 
 def _wait_until_healthy(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> None:
-    """Wait until the leader considers all nodes healthy, and no disk write is in progress.
+    """Wait until the leader considers all ``servers`` healthy, and no log write is in progress.
 
     Otherwise, an earlier hang would make the leader transfer its leadership during the trial, and a disk that
     is in the middle of a write would be detected as hung before the others.

@@ -1,4 +1,4 @@
-"""REST clients for history reads, rollbacks and purges. Every response is checked against ``HistoryModel``.
+"""REST clients for history reads, rollbacks and purges, which check responses against ``HistoryModel``.
 
 The methods raise ``RaftkvError`` if a member rejects a request or doesn't respond. A *group* is one of the
 clusters of a sharded store.

@@ -144,8 +144,8 @@ class HistoryModel:
     def record_version(self, key: bytes, cluster_id: str, version: ModelVersion) -> None:
         """Record that a cluster has changed a key.
 
-        A change without a user comes from a restore, from the end of a lease, or from a rollback. If neither
-        of the first two applies, a pending rollback must explain it.
+        A change without a user comes from a restore, from the end of a lease, or from a rollback. Unless the
+        version is restored or the key had a lease, a pending rollback must explain it.
         """
         previous = self.get_or_create_versions(key)[-1]
         must_be_rollback = not version.user and not version.is_restored and not previous.is_leased

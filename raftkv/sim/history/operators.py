@@ -56,7 +56,7 @@ class OperatorWorkload:
             earliest_position = 1 if plan.replaces_member else 0
             steps.insert(self._random.randint(earliest_position, len(steps)), self.restore_group)
         for step in steps:
-            # Spread the steps over roughly the plan's duration.
+            # Spread the steps over part of the plan's duration.
             await self._sleep_randomly(max_fraction=1.2 / (len(steps) + 1))
             await step()
 
@@ -129,7 +129,7 @@ class OperatorWorkload:
         self._world.probes["group with history removed"] += 1
 
     async def restore_group(self) -> None:
-        """Replace a group with a cluster restored from a backup that is a few seconds old."""
+        """Back up a group and, a little later, replace it with a cluster restored from that backup."""
         clusters = self._clusters
         name = self._random.choice(
             [HOME_GROUP_NAME, SECOND_GROUP] if self._is_in_shard_table(SECOND_GROUP) else [HOME_GROUP_NAME]

@@ -1,4 +1,4 @@
-"""The randomized plan of a history simulation. Each run omits most faults and features (swarm testing).
+"""The randomized plan of a history simulation. A typical run omits most faults and features (swarm testing).
 
 An *archive* is the file in which a node stores the history of its keys. The workload writes two main kinds of
 keys: a few long-lived *settings*, and many large, short-lived *jobs*.

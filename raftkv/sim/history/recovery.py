@@ -1,11 +1,14 @@
 """Checks that the members of a history simulation fully recover from the faults, without an operator.
 
-Every member must be a healthy voter, and its archive (history file) must have all the history that any other
-member has, provided that it fits. The only warning that may remain is ``history_lost``, which is required if
-history was lost on all members.
+Every member must be a healthy voter. Unless changes may expire during the run, its archive (history file)
+must have all the unpurged history that any other member has, provided that it fits.
 
-There is one exception, because a low ``--archive-bytes`` is permanent, unlike a fault. A member may warn that
-it lacks history if its archive really is incomplete and the missing changes wouldn't fit.
+Only two kinds of warnings may remain:
+
+- ``history_lost``, if no member's archive is complete. It is required if all members have lost part of a
+  setting's history.
+- A member may warn that it lacks history if its archive really is incomplete and the missing changes wouldn't
+  fit, because a low ``--archive-bytes`` is permanent, unlike a fault.
 """
 
 from __future__ import annotations
@@ -150,7 +153,7 @@ class _RecoveryChecker:
     def _describe_unreported_loss(
         self, server: SimServer, contents_by_server: dict[SimServer, ArchiveContentsSummary]
     ) -> Iterator[str]:
-        """Yield a problem if all members lack a change, but ``server`` doesn't warn about the loss."""
+        """Yield a problem if all members lack a setting's change, but ``server`` doesn't warn about it."""
         missing_per_member = [
             self._find_missing_changes(contents) for contents in contents_by_server.values()
         ]

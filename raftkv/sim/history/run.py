@@ -3,7 +3,7 @@
 During the faults, a member may always respond that it lacks the requested history. In the final checks, every
 member must have recovered (``recovery.py``), and must serve all history of the *settings* (the workload's
 long-lived keys) that it had no legitimate reason to lose. In addition, no archive (a member's history file)
-may contain a purged value.
+may contain a purged value, unless a fault has corrupted the file.
 """
 
 from __future__ import annotations

@@ -62,7 +62,7 @@ class SimHost(Protocol):
     # The simulator's record of the data that must survive a crash.
     expected_disk: ExpectedDiskState
 
-    # The first gate blocks all fsyncs, and the second only the thread that writes snapshots.
+    # The first gate blocks the fsyncs of all threads, and the second only the thread that writes snapshots.
     fsync_gate: FsyncGate
     snapshot_gate: FsyncGate
 

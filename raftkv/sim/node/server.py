@@ -570,7 +570,8 @@ class SimServer:
     def check_state_machine(self, *, full_state: bool) -> None:
         """Compare the state machine with a reference that has applied the same batches.
 
-        With ``full_state``, compare the entire state, and not only the revision and checksum.
+        With ``full_state``, compare the entire state, and not only the revision and checksum. While an entry
+        is partly applied, check instead that no partial command is visible.
         """
         assert self.node is not None
         reference = self.context.reference

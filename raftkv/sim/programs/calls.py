@@ -150,7 +150,7 @@ async def _observe_request(
     # The TTLs that the program uses determine how long faults must last to expire them.
     run.faults.record_ttl(arguments.get("ttl"))
 
-    # All methods that write keys take an idempotency key, except ``delete_prefix``.
+    # A method counts as a write if it takes an idempotency key, or is ``delete_prefix``, which takes none.
     is_write = "idempotency_key" in _cached_signature(original).parameters or method_name == "delete_prefix"
     if is_write:
         run.writes_in_flight[recorded_call] = loop, call_text
@@ -171,7 +171,7 @@ async def _observe_request(
 async def _observe_retrying_call(loop: ProgramLoop, original: Method, call: RetryingCall[Any]) -> Any:
     """Record writes that the client reports as not applied.
 
-    Every error passes through ``RetryingCall.run``, including errors of calls over a WebSocket.
+    Failed requests pass through ``RetryingCall.run``, including those that were sent over a WebSocket.
     """
     try:
         return await original(call)

@@ -79,7 +79,7 @@ class ProgramClusterSimulation(Simulation):
     checks_invariants = False
 
     def __init__(self, seed: int, loop_owner: HostLoopOwner, on_applied: Callable[[], None]) -> None:
-        """``on_applied`` is called whenever a node is the first to apply an entry."""
+        """``on_applied`` is called after each turn in which a node is the first to apply some entries."""
         super().__init__(seed, world=loop_owner.world, plan=_PLAN)
         for server in self.servers.values():
             server.files.total_bytes = _DISK_BYTES

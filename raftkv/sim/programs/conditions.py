@@ -33,8 +33,8 @@ class CheckerOwner(Protocol):
 class ConditionChecker:
     """Holds and evaluates the conditions of one run.
 
-    With ``shows_variables``, every change to a variable that a condition uses is recorded in the story (the
-    run's step-by-step report), which is slow.
+    With ``shows_variables``, changes to the plain data in the conditions' closures are recorded in the story
+    (the run's step-by-step report), which is slow.
     """
 
     def __init__(self, run: CheckerOwner, *, shows_variables: bool) -> None:

@@ -58,7 +58,7 @@ _FAULT_COUNT_CHOICES = (0, 0, 1, 1, 2, 3)
 # Triggers for deployments, which are drawn in addition to the other faults.
 _DEPLOY_TRIGGERS = ("time", "step")
 
-# Each probability below is the fraction of the runs that have the fault.
+# Each probability below is the fraction of the runs that draw the fault. Its trigger may never occur.
 _PROXY_PROBABILITY = 1 / 3
 _BALANCER_PROBABILITY = 1 / 5
 

@@ -1,6 +1,6 @@
 """Compact formatting of values, calls and results for the story (step-by-step report) of a run.
 
-The output is the same in every Python process, because sets are sorted and memory addresses are removed.
+Sets are sorted and memory addresses are removed, because both would otherwise vary between Python processes.
 """
 
 from __future__ import annotations

@@ -95,7 +95,7 @@ def _find_untracked_ranges(call: RecordedClientCall) -> Iterator[KeyRange]:
         case "commit" | "batch":
             # A batch has the argument ``operations``, and a commit has a single ``txn``.
             yield from _iter_written_ranges(arguments.get("operations", [arguments.get("txn")]))
-        # Any other write changes its key in a way that the history doesn't show.
+        # Assume that any other call with a key changes it in a way that the history doesn't show.
         case _ if "key" in arguments:
             yield _single_key_range(arguments["key"])
 

@@ -79,7 +79,7 @@ def _has_async_methods(value: object) -> bool:
 
 
 def _copy_payload(value: Any) -> Any:
-    """Copy ``value``, as sending it over a network would.
+    """Copy ``value``, as a network would, except for callables, service objects and uncopyable values.
 
     Without the copy, processes would share row objects with their database, which would hide lost updates.
     """

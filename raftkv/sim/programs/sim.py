@@ -17,7 +17,7 @@ from raftkv.verify.history import Operation
 
 C = TypeVar("C", bound=ConditionFunction)
 
-# Longer than any simulated outage.
+# Longer than a simulated outage, unless the program uses TTLs of minutes, to which outages are scaled.
 _CLIENT_TIMEOUT_S = 600.0
 
 
@@ -41,7 +41,7 @@ class Sim:
 
     @property
     def history(self) -> list[Operation]:
-        """All gets, puts and deletes so far, for ``raftkv.verify.check``.
+        """The linearizable gets, and the puts and deletes so far, for ``raftkv.verify.check``.
 
         Keys that may also change in other ways, such as by transactions or expiry, are omitted.
         """
@@ -99,7 +99,8 @@ class Sim:
         """Create a client for the test itself, to prepare and check data.
 
         Returns:
-            A client with a timeout of 600 virtual seconds, longer than any outage. You needn't close it.
+            A client with a timeout of 600 virtual seconds, which outlasts an outage unless your program uses
+            TTLs of minutes. You needn't close it.
         """
         return self._run.new_client(timeout=_CLIENT_TIMEOUT_S)
 

@@ -267,7 +267,7 @@ class SimGroup(Simulation):
         return f"s{self.site}-{node_number}"
 
     def prepare_state_machine(self, machine: KvMachine) -> None:
-        """Load the backup into ``reference_machine``, if this group was restored from one."""
+        """Load the backup into ``machine``, if this group was restored from one."""
         if self._backup_chunks:
             restorer = machine.create_restorer()
             for chunk in self._backup_chunks:

@@ -89,7 +89,7 @@ class RestoreWorkload:
             action()
 
     def _on_backup_timer(self) -> None:
-        """Back up a random group, and schedule the next backup."""
+        """Back up a random group if it is ready for that, and schedule the next backup."""
         random = self._world.random
         group = random.choice(list(self._clusters.live_groups.values()))
         # The home cluster may be backed up even before it is sharded, but not during a restore.

@@ -1,8 +1,9 @@
 """Simulated clients that write, read, delete and watch through random nodes, and check every response.
 
-Every response has a revision, which gives a total order, so linearizability can be checked without a search:
+Results have revisions, which give a total order, so linearizability can be checked without a search:
 
-- A write's revision is higher than every revision that was acknowledged before the write started.
+- If a write changes a key, its revision is higher than every revision that was acknowledged before the write
+  started.
 - A read's revision is at least as high as every revision that was acknowledged before the read started, and
   the read returns the value at its revision.
 - A write that was reported as not applied never takes effect.
@@ -367,14 +368,14 @@ class KeyValueWorkload:
         self._world.probes["read confirmed late"] += int(is_late)
 
     def check_not_applied_writes_absent(self) -> None:
-        """Check, at the end of a run, that no write reported as not applied took effect."""
+        """Check, at the end of a run, that no value of a write reported as not applied was ever stored."""
         for request in self._not_applied_writes:
             if request.value is not None and self._reference.model.was_value_written(request.value):
                 raise InvariantViolation(f"{request} was reported as not applied, but it was")
 
 
 class WatchWorkload:
-    """A watcher that switches between nodes, and checks that it sees every change once and in order."""
+    """A watcher that switches between nodes, and must see every uncompacted change once and in order."""
 
     def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
         self._context = context

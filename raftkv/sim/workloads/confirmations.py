@@ -1,7 +1,7 @@
 """A simulated client that checks the guarantee of ``?replicated=all``.
 
 Once all members have confirmed that they applied an entry, no node may serve a stale read without that entry.
-The only exception is a removed node that hasn't learned of its removal.
+The exceptions are a removed node that hasn't learned of its removal, and a node whose disk was replaced.
 """
 
 from __future__ import annotations

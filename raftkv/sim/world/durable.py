@@ -87,7 +87,7 @@ class ExpectedDiskState:
     is_replaced: bool = False
     # Entries that are gone but still count as durable (see ``record_disk_replacement``).
     lost_entries: list[Entry] = field(default_factory=list)
-    # True from a startup that detects corruption until a startup succeeds.
+    # True from a startup that has to repair corruption until a startup succeeds.
     needs_startup_repair: bool = False
     # Where the log ended before the last repair, as far as the node knows.
     log_end_before_repair: LogEnd = NOTHING_LOST

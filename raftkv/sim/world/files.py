@@ -460,7 +460,7 @@ class SimFileSystem:
         self.restore_free_space()
 
     def count_down_to_power_cut(self) -> None:
-        """Raise ``PowerCut`` if the countdown has reached zero. Called before each mutation."""
+        """Raise ``PowerCut`` if the countdown has reached zero. Precedes each mutation but ``allocate``."""
         if self.calls_until_power_cut > 0:
             self.calls_until_power_cut -= 1
         elif self.calls_until_power_cut == 0:

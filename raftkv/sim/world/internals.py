@@ -1,7 +1,7 @@
 """The simulator's access to asyncio and CPython internals.
 
-This is the only raftkv module that may use another package's private names. If a new Python release breaks
-the simulator, look here first.
+Other raftkv modules avoid other packages' private names, except documented ones such as ``sys._getframe``. If
+a new Python release breaks the simulator, look here first.
 """
 
 from __future__ import annotations

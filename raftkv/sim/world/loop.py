@@ -4,7 +4,8 @@ It supports coroutines, tasks, timers, locks, timeouts and executors, but not th
 signals). Time jumps from event to event, so hours take seconds, and execution is deterministic.
 
 - Loops share a ``SimWorld``, but each has its own clock, which may run fast or slow.
-- Each loop iteration takes ``ITERATION_MS``, so that time advances even if a program only yields.
+- The iterations of a busy loop are ``ITERATION_MS`` apart, so that time advances even if a program only
+  yields.
 - ``pause`` and ``resume`` correspond to SIGSTOP and SIGCONT. ``kill`` corresponds to SIGKILL: scheduled
   callbacks never run, and suspended coroutines are closed.
 - Exceptions in callbacks go to the exception handler. If none is set, they end the simulation.

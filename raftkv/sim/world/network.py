@@ -118,7 +118,7 @@ class SimNetwork:
         }
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
-        """Send one node's messages, as one frame per receiver and connection."""
+        """Send one node's messages: one frame per receiver and connection, or per message if unordered."""
         frames: dict[tuple[NodeId, bool], list[Envelope]] = {}
         for envelope in envelopes:
             if self.is_traced:

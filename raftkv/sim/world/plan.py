@@ -240,12 +240,13 @@ class SimulationPlan:
 class ScheduledFault:
     """One planned occurrence of a fault, such as a "kill" at 1,500 ms."""
 
-    # Faults are numbered chronologically, starting at 1.
+    # Faults are numbered from 1. ``draw_fault_schedule`` numbers them chronologically.
     number: int
     at_ms: float
     kind: str
 
-    # Each fault has its own seed for its random choices, so that leaving one out doesn't change the others.
+    # Each fault has its own seed, so that leaving one out doesn't change the random numbers with which the
+    # others start.
     seed: int
 
     def __str__(self) -> str:

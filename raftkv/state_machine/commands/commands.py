@@ -5,10 +5,11 @@ the state machine decodes it. ``operations.py``, ``etcd.py`` and ``steps.py`` de
 a command requires a new feature level (``features.py``). A command's ``spans`` are the key ranges that it
 accesses; a ``KeylessCommand`` declares none.
 
-A node combines the commands that its clients send in one *turn* (one iteration of the driver's loop) into a
-*batch*, which becomes one log entry (``LoggedBatch``, not to be confused with a ``BatchCommand``). The node
-may have to submit a batch to several leaders, because it can't know whether an earlier leader committed it.
-The log can therefore contain duplicates, which ``AppliedBatches`` detects by their ``BatchId``:
+A node combines the commands that its clients send in one *turn* (one iteration of the driver's loop) into
+*batches* of limited size. Each becomes one log entry (``LoggedBatch``, not to be confused with a
+``BatchCommand``). The node may have to submit a batch to several leaders, because it can't know whether an
+earlier leader committed it. The log can therefore contain duplicates, which ``AppliedBatches`` detects by
+their ``BatchId``:
 
 - ``node`` and ``incarnation`` (the node's startup counter) identify the batch's creator. In production,
   ``node`` is the id of the node's data directory, not the node's name. Once a batch is applied, batches with
@@ -50,8 +51,8 @@ T = TypeVar("T")
 class GrantLease(KeylessCommand, frozen=True, tag=12):
     """Create a lease with the id ``lease``, or with the next free id if ``lease`` is 0.
 
-    In a sharded store, ``key`` is one of the keys that will use the lease, and selects the lease's shard. The
-    command doesn't access that key, so it has no key span.
+    In a sharded store, ``key`` is one of the keys that will use the lease, and selects the lease's shard if
+    ``lease`` is 0. The command doesn't access that key, so it has no key span.
     """
 
     lease: Annotated[int, Meta(ge=0, le=MAX_CHOSEN_ID)]
@@ -141,7 +142,7 @@ RequestCommand = BatchableCommand | BatchCommand | EtcdEnvelope | PurgeKeyHistor
 
 
 class IdempotentCommand(KeylessCommand, frozen=True, tag=11):
-    """Apply ``command`` at most once per user-supplied idempotency key.
+    """Apply ``command`` at most once per user-supplied idempotency key, while that key's result is stored.
 
     ``fingerprint`` identifies the request, to detect reuse of the idempotency key for a different request.
     See ``state_machine/idempotency/keys.py``.
@@ -153,7 +154,7 @@ class IdempotentCommand(KeylessCommand, frozen=True, tag=11):
 
 
 class SequencedCommand(KeylessCommand, frozen=True, tag=16):
-    """Apply ``command`` at most once, as write number ``seq`` of ``client``.
+    """Apply ``command`` at most once, as write number ``seq`` of ``client``, while that client is tracked.
 
     This is a *numbered write*. ``low`` is the client's low watermark: the sequence number of its oldest
     pending write. See ``state_machine/idempotency/numbered_keys.py``.

@@ -5,9 +5,10 @@ operations, for rows (stored keys) visited or changed, and for bytes read or wri
 the command and the store, so every node computes the same number. The costs below are thus part of the state
 machine's behavior: changing any of them requires a new feature level (``features.py``).
 
-Each command starts with a budget of ``work_limit`` steps. If it needs more, it is aborted immediately, and
-changes nothing. A log entry carries the limit of the node that created it, so the limit can safely differ
-between releases.
+Except for puts and deletes without a lease or TTL, each command starts with a budget of ``work_limit`` steps.
+If it needs more, it is aborted immediately, and changes nothing. The commands in a ``BatchCommand`` share one
+budget, but fail individually. A log entry carries the limit of the node that created it, so the limit can
+safely differ between releases.
 
 A long-running command is a generator that yields after each *slice* of a few milliseconds, so that it doesn't
 block the node (``state_machine/store/slices.py``).
@@ -129,8 +130,9 @@ def format_over_budget_message(work_limit: int, needed_steps: int = 0) -> str:
 def postpone_threshold_steps(work_limit: int) -> int:
     """Return the cost above which a log entry's remaining commands are postponed to a later entry.
 
-    This lets other clients' writes overtake expensive commands. The threshold is a quarter of
-    ``SHORT_COMMAND_STEPS``, or of ``work_limit`` if that is smaller.
+    This lets other clients' writes overtake expensive commands. Some cheap commands are exempt
+    (``engine/machine.py``). The threshold is a quarter of ``SHORT_COMMAND_STEPS``, or of ``work_limit`` if
+    that is smaller.
     """
     return min(work_limit, SHORT_COMMAND_STEPS) // 4
 

@@ -21,8 +21,8 @@ class ApplyResult:
     # One result per command, or None if the batch was skipped as a duplicate or as obsolete (see
     # ``AppliedBatches``).
     results: Sequence[Any] | None
-    # The batch's total cost in steps, the unit of work in ``cost.py``. Puts and deletes without a lease or
-    # TTL aren't counted.
+    # The batch's total cost in steps, the unit of work in ``cost.py``. Standalone puts and deletes without a
+    # lease or TTL aren't counted.
     total_steps: int = 0
     # The steps of each command, keyed by its position in the batch. Zero-cost commands may be omitted.
     command_steps: dict[int, int] = field(default_factory=dict)

@@ -30,7 +30,7 @@ from raftkv.state_machine.store.store import prefix_end
 # Maximum nesting depth of transactions.
 MAX_DEPTH = 8
 MAX_INCREMENT_RESULT = (1 << 63) - 1
-# Maximum number of keys that one operation returns.
+# Maximum number of keys that one ``GetRange`` returns.
 MAX_RANGE_KEYS = 10_000
 # The key names and the size limit that ``Claim`` uses. Its docstring has an example.
 CLAIM_SUFFIX = b"/claim"
@@ -187,7 +187,8 @@ class GetRange(CommandStruct, frozen=True, tag=6):
 class DeleteRange(CommandStruct, frozen=True, tag=7):
     """Delete the first ``limit`` keys in ``[start, end)``. An ``end`` of None means no upper bound.
 
-    A ``limit`` of 0 deletes the whole range, or nothing if that would exceed the work budget.
+    A ``limit`` of 0 deletes the whole range, or nothing if that would exceed the work budget. With a limit,
+    long or leased keys can make it delete fewer keys, to stay within the budget.
     """
 
     start: bytes
@@ -226,7 +227,7 @@ class Claim(CommandStruct, frozen=True, tag=20):
     - Claiming: the command creates the empty marker key ``q/1/claim``, and returns the job. It also rewrites
       ``q/1`` unchanged, so that each claim raises the job's version.
     - Waiting: if no job is available and ``waiter`` is set, the command creates ``q/waiting/<waiter>``. That
-      key remains until the worker gets a job.
+      key remains until the worker gets a job or its lease ends.
     - Handover: a command without a ``lease`` claims the job for the first waiter, and returns it without its
       value. The waiter learns of this from the *receipt* ``q/handed/7``, which contains ``3:q/1hello`` (key
       length, key, value). The receipt is empty if key and value together exceed ``MAX_RECEIPT_BYTES``.

@@ -1,6 +1,7 @@
 """Command results, and the encoding in which they are stored for idempotent retries.
 
-A result's ``revision`` is the store's revision after the command.
+A result's ``revision`` is the store's revision after the command or, within a transaction, counting only the
+operations so far.
 
 Snapshots contain stored results (``state_machine/idempotency/stored_result.py``), so never change a tag or
 reorder fields.
@@ -35,7 +36,7 @@ class _ResultStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=
 class PutResult(_ResultStruct, frozen=True, tag=1):
     # The store's revision after this put, which is the key's new mod_revision.
     revision: int
-    # Number of writes to the key since its creation; 1 for a new key.
+    # Number of revisions that have written the key since its creation; 1 for a new key.
     version: int
     # The id of the key's lease, or 0 if it has none.
     lease: int = 0
@@ -48,7 +49,7 @@ class PutResult(_ResultStruct, frozen=True, tag=1):
 class DeleteResult(_ResultStruct, frozen=True, tag=2):
     deleted: int  # number of keys
     revision: int
-    # Whether the range has more keys than the given limit.
+    # Whether the range still has keys, because a limited deletion stopped early.
     more: bool = False
 
 
@@ -237,7 +238,10 @@ _OperationOrBatchResult = OperationResult | BatchResult
 
 
 def count_read_bytes(result: object) -> int:
-    """Return the size of the keys and values read by an operation or ``BatchCommand``; otherwise 0."""
+    """Return the size of the keys and values read by an operation or ``BatchCommand``; otherwise 0.
+
+    A ``GetResult`` doesn't contain its key, so only its value counts.
+    """
     if not isinstance(result, _OperationOrBatchResult):
         return 0
     match result:

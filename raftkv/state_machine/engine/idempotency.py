@@ -1,7 +1,8 @@
 """At-most-once execution of commands that have an idempotency key.
 
-The first execution stores its result, and retries receive the stored result. The tables that hold these
-results are in ``state_machine/idempotency/``.
+The first execution stores its result, and retries receive that result for as long as it is stored. A large
+result loses its details (``pack_for_retry``). The tables that hold these results are in
+``state_machine/idempotency/``.
 
 An idempotency key is either a string chosen by the user, or a *numbered key*: a client id and a sequence
 number. A *numbered write* (``SequencedCommand``) is a command with such a key. Keys are *scoped* to their

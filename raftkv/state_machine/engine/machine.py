@@ -11,7 +11,7 @@ raises an exception: a malformed entry is ignored, and a malformed command gets 
 - A put or delete with only a condition is applied on its own (``_apply_unleased_write``).
 - Any other command goes to its handler (``_dispatch``) with a ``WorkBudget``, measured in steps, and is
   rejected if it exceeds that budget. Once an entry has used too many steps, its remaining commands of this
-  kind are postponed: their node proposes them again.
+  kind, except bare keepalives, are postponed: their node proposes them again.
 
 Methods that return ``Sliced`` are generators. They yield every few milliseconds, so that a long command
 doesn't block the node (``state_machine/store/slices.py``).
@@ -124,7 +124,8 @@ class KvMachine(MachineState):
     """The ``StateMachine`` implementation for the key-value store.
 
     Both individual commands and whole log entries have a cost limit (``state_machine/commands/cost.py``).
-    Between the slices of a long command, readers see the store as it was before that command.
+    Between the slices of a long command, readers see the store as it was before that command. A
+    ``BatchCommand`` isn't atomic, so they may see some of its commands.
     """
 
     def __init__(self) -> None:
@@ -186,7 +187,7 @@ class KvMachine(MachineState):
         """Apply a log entry, or return None if it is malformed.
 
         ``time_ms`` is the entry's cluster time: the replicated clock by which leases expire. A duplicate
-        entry only advances that clock and expires leases. Its ``ApplyResult.results`` is None.
+        entry only advances the clocks and expires leases. Its ``ApplyResult.results`` is None.
         """
         try:
             entry = decode_batch(data)

@@ -24,7 +24,8 @@ steps.
 
 A group serves no shards until the home cluster has confirmed it as a member (``GroupStatus``). Each step
 carries the home cluster's *incarnation*: its cluster id, which changes when it is restored from a backup. A
-group only accepts steps from one incarnation, which it *follows* (docs/decisions/48-identity-of-groups.md).
+group only accepts move steps from one incarnation, which it *follows*
+(docs/decisions/48-identity-of-groups.md).
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ class ShardStage(IntEnum):
     # The shard is being copied to this group.
     STAGING = 1
     SERVING = 2
-    # The shard is being copied from this group, and no group serves it.
+    # The shard is moving away, and this group has stopped serving it. The target may already serve it.
     FROZEN = 3
     # A move to this group was aborted, so the group refuses that move's remaining steps.
     REFUSED = 4

@@ -23,8 +23,8 @@ metadata, packed into bytes (``state_machine/store/row.py``). The sections and t
 All sections but the keys are called *metadata*.
 
 Chunks must be restored exactly as they were exported. The storage layer detects corruption with checksums.
-The validation here ensures that some log could have produced the restored state, and that a chunk can't
-allocate more memory than its contents need.
+The validation here checks the records' types, order, counts and references, and limits the memory that a
+chunk can allocate.
 """
 
 from __future__ import annotations

@@ -67,5 +67,5 @@ class MachineState:
 
     @property
     def checksum(self) -> int:
-        """A checksum of all changes. Nodes at the same revision have the same checksum."""
+        """A checksum of the history's changes. Nodes at the same revision have the same checksum."""
         return self.store.history.checksum

@@ -8,7 +8,7 @@ A *row* is a key's value and metadata, packed into bytes, and an ``Item`` is a d
 means no lease.
 
 Methods that return ``Sliced`` are generators that yield every few milliseconds, to keep the node responsive.
-All work is charged to the command's *work budget*, in units called *steps*, which is also the unit of the
+Their work is charged to the command's *work budget*, in units called *steps*, which is also the unit of the
 ``*_COST`` constants (``state_machine/commands/cost.py``). The budget also limits the bytes that are returned.
 
 Error messages can be stored for retries. That makes them replicated state, so they must not be reworded.
@@ -145,7 +145,7 @@ class TxnExecutor:
         return self._store.revision + 1 if self._overlay.rows else self._store.revision
 
     def commit(self) -> Sliced[None]:
-        """Apply the buffered writes to the store, at one new revision."""
+        """Apply the buffered writes, if any, at one new revision. Raises ``TxnFailed`` if a lease is full."""
         if self._attached_leases:
             yield from self._check_lease_key_limits()
         if self._granted_leases:
@@ -377,7 +377,7 @@ class TxnExecutor:
     # -- ranges --------------------------------------------------------------------------------------------
 
     def _get_range(self, operation: GetRange) -> Sliced[RangeResult]:
-        """Read a range. The result is truncated at the byte limit, but always includes the first item."""
+        """Read a range, truncated at the byte limit. Raises ``TxnFailed`` if the first item exceeds it."""
         budget = self._budget
         pages = self._charge_and_iter_pages(operation.start, operation.end, reverse=operation.reverse)
         affordable_rows = budget.remaining_steps // _COST_PER_READ_ROW
@@ -407,7 +407,8 @@ class TxnExecutor:
         """Delete a range. Return the deleted rows, and whether the range has more keys.
 
         A nonzero ``limit`` deletes only the first ``limit`` keys, or fewer if the extra cost of long keys and
-        leases would exceed the budget.
+        leases would exceed the budget. Raises ``BudgetExceeded`` if the keys don't fit even without that
+        extra cost.
         """
         budget = self._budget
         pages = self._charge_and_iter_pages(start, end)

@@ -1,7 +1,7 @@
-"""Numbered keys: the idempotency keys that clients add to all of their writes automatically.
+"""Numbered keys: the idempotency keys that clients add to their writes automatically.
 
-They have a separate capacity from user-supplied keys (``keys.py``), and are released as soon as the client
-has the response.
+They have a separate capacity from user-supplied keys (``keys.py``), and are released once a later write shows
+that the client no longer needs them.
 
 A numbered key has the form ``client:ID:SEQ:LOW``: the client's random id, the write's sequence number, and
 the client's *low watermark*. All writes below the watermark are *settled*, meaning that the client has
@@ -9,7 +9,7 @@ received their responses or abandoned them. The table stores a *session* for eac
 the results of its unsettled writes.
 
 For example, ``client:ID:7:5`` is write 7 of a client that may still retry writes 5 and 6. The table discards
-the results of writes 1 to 4, and rejects any delayed duplicates of them, however late they arrive.
+the results of writes 1 to 4, and rejects delayed duplicates of them for as long as the session exists.
 
 A client is evicted after ``RETENTION_MS`` without a write, so it must not retry a write for longer than that.
 ``MAX_RETRY_MS`` leaves a margin for requests in flight. All times come from the cluster's replicated clock.
@@ -85,7 +85,7 @@ def parse_numbered_key(key: str) -> NumberedKey | None:
 def make_idempotent(
     key: str, fingerprint: bytes, command: RequestCommand
 ) -> IdempotentCommand | SequencedCommand:
-    """Wrap ``command`` so that it is applied only once for a numbered or user-supplied ``key``."""
+    """Wrap ``command`` so that it isn't applied again while its numbered or user-supplied key is stored."""
     if (numbered_key := parse_numbered_key(key)) is None:
         return IdempotentCommand(key, fingerprint, command)
     return SequencedCommand(*numbered_key, fingerprint, command)

@@ -1,7 +1,7 @@
 """Fair-share quotas for bounded tables that several users share.
 
 A user may add to a table only while that user's usage is less than the table's free capacity. As a result,
-one user can fill at most half of the table, the next user half of the remainder, and light users still find
+one user can fill about half of the table, the next user half of the remainder, and light users still find
 space. The rule needs no configuration, and never evicts anything (docs/decisions/36-security.md).
 """
 
@@ -27,7 +27,7 @@ class FairShareQuota:
         return self._usage_by_user.get(user, 0)
 
     def users(self) -> list[str]:
-        """Return the users with nonzero usage, sorted."""
+        """Return the users with nonzero usage, sorted. ``NO_USER`` isn't included."""
         return sorted(self._usage_by_user)
 
     def add(self, user: str, amount: int) -> None:

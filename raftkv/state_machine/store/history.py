@@ -32,7 +32,7 @@ Change = tuple[int, bytes, bytes | None, bytes | None]
 
 BLOCK_BYTES = 256 << 10
 MAX_CHANGES = 100_000
-# The maximum total size of the keys and new rows in the history.
+# The size limit of the closed blocks: their keys, new rows, and ``_CHANGE_OVERHEAD_BYTES`` per change.
 MAX_BYTES = 64 << 20
 
 _get_revision = itemgetter(0)
@@ -80,8 +80,8 @@ _UNLIMITED_RETENTION = ExtraRetention(MAX_REVISION, MAX_REVISION, MAX_REVISION)
 class ChangeHistory:
     """The store's changes after ``compacted_revision``.
 
-    ``checksum`` covers all changes since the history began, in order, so two state machines with the same
-    checksum at the same revision have applied the same changes.
+    ``checksum`` is a running CRC-32 of the changes, in order, except for those added by ``import_changes``.
+    Two state machines with different checksums at the same revision have diverged.
     """
 
     def __init__(self, compacted_revision: int, checksum: int = 0) -> None:
@@ -283,8 +283,8 @@ class ChangeHistory:
     def free_compacted(self, budget_bytes: int = _FREE_BATCH_BYTES) -> None:
         """Free about ``budget_bytes`` of compacted changes.
 
-        Only old rows count towards the budget, because a new row is still referenced by the store, or as the
-        old row of a later change.
+        Each change counts with its old row, plus a fixed cost. A new row doesn't count, because it is still
+        referenced by the store, or as the old row of a later change.
         """
         while self._blocks_to_free and budget_bytes > 0:
             block = self._blocks_to_free.popleft()

@@ -1,6 +1,6 @@
 """An index from each lease to its attached keys, maintained by the store.
 
-A lease may have hundreds of thousands of keys, so no operation here scans all of them.
+A lease may have hundreds of thousands of keys, so no operation except iteration visits them all.
 """
 
 from __future__ import annotations

@@ -122,7 +122,7 @@ class RangeReader:
         return len(self._old_rows)
 
     def count(self) -> int:
-        """Count the keys in the range, including hidden keys. This visits only a few keys at either end."""
+        """Count the keys in the range, including hidden keys. This scans at most one bucket at each end."""
         return self._store.count(self._start, self._end) - self._key_count_delta
 
     def read_page(
@@ -138,8 +138,8 @@ class RangeReader:
     ) -> ListingPage:
         """Read up to ``limit`` items and folders, starting at ``bound``: the previous page's ``next_bound``.
 
-        The page ends early when its keys and values reach ``max_bytes``, but has at least one element unless
-        ``hit_skip_limit`` is set.
+        The page ends early if its keys and values would exceed ``max_bytes``, but the first element is exempt
+        from that limit. A page with ``hit_skip_limit`` may be empty even though more keys follow.
 
         A *folder* is a common prefix of keys, ending at the first ``delimiter`` after ``prefix`` (see
         ``extract_folder``). The keys within a folder are skipped without being visited.

@@ -59,7 +59,8 @@ unpack_header: Callable[[bytes], tuple[int, int, int, int]] = _HEADER.unpack_fro
 def to_stored_key(key: bytes) -> bytes:
     """Map a client key to its stored form, which is never reserved. Only a leading NUL is escaped.
 
-    The mapping preserves order and prefixes, so it also works for range bounds. b"" maps to ``FIRST_KEY``.
+    The mapping preserves order and non-empty prefixes, so it also works for range bounds. b"" maps to
+    ``FIRST_KEY``.
     """
     # ``key[0]`` is 0 for a leading NUL: b"a" is stored unchanged, and b"\0a" as b"\0\xffa".
     return key if key and key[0] else FIRST_KEY + key[1:]

@@ -297,7 +297,7 @@ class WatchHub:
         """Watch one key for changes after revision ``after``, or from now on if that is None.
 
         ``wake`` is called when there may be changes to pull, on a heartbeat (``wake_all_with_heartbeat``),
-        and when the hub closes. It isn't called again until the watcher has pulled.
+        and when the hub closes. It isn't called again until after a ``pull``, ``seek`` or ``skip_to_latest``.
         """
         return self._add_watcher(self._key_groups.setdefault(key, {}), key, key + b"\0", after, wake)
 

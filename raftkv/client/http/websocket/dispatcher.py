@@ -41,7 +41,7 @@ from raftkv.client.runtime.interface import Runtime
 
 IDEMPOTENCY_KEY_HEADER = "Idempotency-Key"
 
-# The maximum combined size of a call's path, query, headers and body.
+# The maximum combined size of a call's path, query, header values and body.
 MAX_CALL_BYTES = 16 << 10
 
 # The resolution of the deadline in ``WebSocketCall.wait``.

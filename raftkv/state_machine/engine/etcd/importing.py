@@ -4,8 +4,9 @@ An import has a random id and consists of numbered commands, its *parts*, so res
 part from an earlier attempt has no effect. Its phases are LOADING (the initial copy), FOLLOWING (mirroring
 etcd's new changes) and FINISHED. Keys arrive as *rows*: their value and metadata, packed into bytes.
 
-Until the import finishes, the store rejects other writes, and no lease expires. The exception is changes to
-users, roles and tokens, which are allowed so that credentials can be revoked. They don't create a revision.
+Until the import finishes, the store rejects other writes to keys and leases, and no lease expires. The
+exception is changes to users, roles and tokens, which are allowed so that credentials can be revoked. They
+don't create a revision.
 """
 
 from __future__ import annotations

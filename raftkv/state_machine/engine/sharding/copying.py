@@ -32,7 +32,7 @@ from raftkv.state_machine.store.row import format_stored_key, unpack_lease_id, u
 CHUNK_BYTES = 256 << 10
 # The maximum number of rows or changes scanned for one chunk, which takes about a millisecond.
 _MAX_SCANNED_PER_CHUNK = 2_000
-# The maximum total size of the rows that one ``SweepShard`` step deletes. Freeing them takes 1 to 2 ms.
+# A ``SweepShard`` step ends once the rows that it deletes reach this size. Freeing them takes 1 to 2 ms.
 _MAX_SWEEP_BYTES = 16 << 20
 # The size of a metadata page, which holds several chunks. Pages are large because reading each one sorts all
 # idempotency keys.

@@ -16,7 +16,7 @@ A move preserves these properties:
 - Rows keep their revisions, so entity tags and fencing tokens stay valid.
 - The target's revision is raised to at least the source's, so a key's revision never decreases.
 - Leases are paused while they can't be renewed, and resume in the target with their remaining time.
-- Idempotency keys keep their age.
+- User-supplied idempotency keys keep their age. For client-generated keys, the retention period restarts.
 """
 
 from __future__ import annotations

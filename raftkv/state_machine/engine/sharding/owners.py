@@ -277,8 +277,10 @@ def plan_shard_confirmation(
     """Return the stage that a shard gets when ``group`` is confirmed, and the shard's updated owner.
 
     A shard that the group doesn't own becomes REFUSED, so that the group rejects any remaining steps of the
-    shard's last move. The caller must store the owner before confirming the group. The group's current
-    ``shard_state`` may come from a backup.
+    shard's last move. The exception is a move's target that has already activated the shard.
+
+    The caller must store the owner before confirming the group. The group's current ``shard_state`` may come
+    from a backup.
     """
     if not owner.target_group:
         stage = ShardStage.SERVING if group == owner.group else ShardStage.REFUSED
