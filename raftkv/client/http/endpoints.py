@@ -154,18 +154,18 @@ class EndpointPool:
 
         Configured endpoints are always retained, because a node may not be reachable at its advertised URL.
         """
-        self.all = tuple(dict.fromkeys([*self.configured, *self._exclude_tls_downgrades(members)]))
+        self.all = tuple(dict.fromkeys([*self.configured, *self.exclude_tls_downgrades(members)]))
         if self.current not in self.all:
             self.current = self.all[0]
 
     def copy_with_members_first(self, members: Iterable[str]) -> EndpointPool:
         """Return a copy of the pool with ``members`` first. The copy shares this pool's failure records."""
         pool = copy(self)
-        pool.all = tuple(dict.fromkeys([*self._exclude_tls_downgrades(members), *self.all]))
+        pool.all = tuple(dict.fromkeys([*self.exclude_tls_downgrades(members), *self.all]))
         pool.current = pool.all[0]
         return pool
 
-    def _exclude_tls_downgrades(self, members: Iterable[str]) -> Iterable[str]:
+    def exclude_tls_downgrades(self, members: Iterable[str]) -> Iterable[str]:
         """Drop plain HTTP members if any configured endpoint uses TLS, so that credentials stay encrypted."""
         has_tls = any(endpoint.startswith("https:") for endpoint in self.configured)
         return [endpoint for endpoint in members if not has_tls or endpoint.startswith("https:")]
