@@ -133,11 +133,7 @@ class RequestSender:
         # that the client sees is pinned, and all later ones must match it.
         must_verify = not expected_cluster_id and response.status < 500
         if must_verify and not self.cluster_tracker.pin_or_verify(response.headers.get(_CLUSTER_HEADER, "")):
-            outcome = Outcome.NOT_APPLIED if request.method == "GET" else Outcome.UNKNOWN
-            return WrongCluster(
-                f"{endpoint} belongs to a different cluster than the first node that responded",
-                outcome=outcome,
-            )
+            return _make_wrong_cluster_error(request, endpoint)
         if not self.record_response_and_check_success(request, response):
             return parse_error_response(response)
         self.discovery.ensure_started()
@@ -268,6 +264,7 @@ class RequestSender:
         The caller must close the response. The headers must arrive within ``headers_timeout_s``, and each
         chunk of the body within ``stall_s``. Both this method and reading the body may raise ``RaftkvError``.
         """
+        expected_cluster_id = self.cluster_tracker.id
         try:
             response = await self._session.open_stream(
                 self._prepare_request(request, endpoint),
@@ -291,6 +288,10 @@ class RequestSender:
                 )
         if self.cluster_tracker.pin_or_verify(response.headers.get(_CLUSTER_HEADER, "")):
             self.discovery.on_members_checksum(endpoint, response.headers.get(_MEMBERS_HEADER))
+        elif not expected_cluster_id:
+            # The request carried no cluster id, so the node couldn't reject it.
+            response.close()
+            raise _make_wrong_cluster_error(request, endpoint)
         return response
 
     async def _iter_chunks(self, endpoint: str, response: StreamingResponse) -> AsyncGenerator[bytes]:
@@ -300,6 +301,13 @@ class RequestSender:
         except NoResponse as error:
             self.endpoints.record_failure(endpoint, error)
             raise Unreachable(f"{endpoint}: {error}") from error
+
+
+def _make_wrong_cluster_error(request: Request, endpoint: str) -> WrongCluster:
+    outcome = Outcome.NOT_APPLIED if request.method == "GET" else Outcome.UNKNOWN
+    return WrongCluster(
+        f"{endpoint} belongs to a different cluster than the first node that responded", outcome=outcome
+    )
 
 
 def _to_client_error(failure: RequestNotSent | NoResponse, request: Request, endpoint: str) -> RaftkvError:

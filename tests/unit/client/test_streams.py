@@ -8,9 +8,10 @@ from unittest.mock import ANY
 
 import pytest
 
-from raftkv import AsyncClient, BadRequest, Event, RevisionCompacted, Unreachable
+from raftkv import AsyncClient, BadRequest, Event, RevisionCompacted, Unreachable, WrongCluster
 from raftkv.client.calls import watches
 from raftkv.client.errors import InvalidResponse
+from raftkv.client.requests import Request
 from tests.support.client.streams import progress, read, sent
 from tests.support.client.stub import LOST, Answer, Step, Stream, Stub, problem
 from tests.support.waiting import DEADLINE_S, until
@@ -162,3 +163,22 @@ async def test_other_tasks_run_while_a_large_revision_is_read(monkeypatch: pytes
             if counted(event).key == "last":
                 break
     assert (len(counts), max(counts) <= size // 2) == (2 * size, True)
+
+
+async def test_concurrent_first_streams_are_accepted_from_only_one_cluster() -> None:
+    """Neither request carries a cluster id yet, so the nodes can't reject it."""
+    async with (
+        Stub([Stream(progress(3))], cluster="one") as one,
+        Stub([Stream(progress(3))], cluster="two") as two,
+        AsyncClient([one.url, two.url], learn=False) as client,
+    ):
+
+        async def open_stream(node: Stub) -> None:
+            response = await client._executor.sender.open_stream(
+                node.url, Request("GET", "/v1/watch"), headers_timeout_s=1, stall_s=1
+            )
+            response.close()
+
+        results = await asyncio.gather(open_stream(one), open_stream(two), return_exceptions=True)
+        assert len(one.requests) == len(two.requests) == 1
+        assert {type(result) for result in results} == {type(None), WrongCluster}
