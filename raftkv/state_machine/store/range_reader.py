@@ -57,7 +57,10 @@ class RangeReader:
         end: bytes | None,
         is_hidden: Callable[[bytes], bool] | None = None,
     ) -> None:
-        """Prepare to read the range. Pages omit the keys for which ``is_hidden`` returns True."""
+        """Prepare to read the range.
+
+        Pages omit the keys for which ``is_hidden`` returns True, unless they have changed since ``revision``.
+        """
         self._store = store
         self._is_hidden = is_hidden
         self._start = start

@@ -5,8 +5,8 @@ others by sending them *steps*: the commands in ``state_machine/commands/steps.p
 be confirmed as a member, switch to another home cluster, leave, or be replaced by a restored cluster. See
 docs/decisions/48-identity-of-groups.md for the design.
 
-Any step may be delayed or duplicated, so each step except ``FenceGroup`` identifies the state that it
-expects. It also carries its sender's *incarnation*: the cluster id, which changes when a cluster is restored
+Any step may be delayed or duplicated, so it is checked against the group's current state before it is
+applied. It also carries its sender's *incarnation*: the cluster id, which changes when a cluster is restored
 from a backup.
 
 The functions that execute or check a step return a rejection reason, or ``_ACCEPTED``.
