@@ -40,7 +40,7 @@ _SKIPPED_AFTER_RESTORE_WARNING = (
 )
 
 
-class _ScheduleStatus(NamedTuple):
+class _DueCheckResult(NamedTuple):
     is_due: bool
     # None if the schedule gives no time, or can't be evaluated.
     next_check_in_s: float | None
@@ -191,7 +191,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
 
     def _evaluate_schedule_at(
         self, entry: ScheduleEntry, last_run_at: datetime, now: datetime
-    ) -> _ScheduleStatus:
+    ) -> _DueCheckResult:
         """Set ``entry.last_run_at``, and evaluate the schedule at ``now`` instead of this host's time."""
         schedule = entry.schedule
         # A crontab schedule reads the hour fields of both times, so they must be in its time zone.
@@ -211,10 +211,10 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         except Exception:
             # Like Celery 5.7's scheduler, continue with the other entries.
             logger.exception("Can't calculate the next run of %s. Correct its schedule", entry.name)
-            return _ScheduleStatus(is_due=False, next_check_in_s=None)
+            return _DueCheckResult(is_due=False, next_check_in_s=None)
         finally:
             schedule.nowfun = original_nowfun
-        return _ScheduleStatus(is_due, next_check_in_s)
+        return _DueCheckResult(is_due, next_check_in_s)
 
     def _take_over_unsent_runs(self, entry: ScheduleEntry, markers: list[raftkv.Item]) -> None:
         """Coalesce the entry's expired markers into one run, and send it."""

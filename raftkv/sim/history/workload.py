@@ -58,7 +58,7 @@ class HistoryWorkload:
     def create_user_loops(self) -> list[Coroutine[Any, Any, None]]:
         """Return one coroutine per kind of user. Each runs until it is cancelled."""
         mean_delays_s: dict[Callable[[], Awaitable[None]], float] = {
-            self._change_setting: 0.2,
+            self._write_long_lived_key: 0.2,
             self._read_history: 0.25,
             self._roll_back: 2.0,
         }
@@ -115,7 +115,7 @@ class HistoryWorkload:
 
         server.loop.spawn(execute)
 
-    async def _change_setting(self) -> None:
+    async def _write_long_lived_key(self) -> None:
         [key] = self._random.choices(SETTING_KEYS, _SETTING_WRITE_WEIGHTS)
         kind = self._pick_kind(delete=15, put_pair=35, put=50)
         command: RequestCommand = Put(key, self.next_unique_value(self._plan.value_bytes))

@@ -19,7 +19,7 @@ from raftkv.sim.node.server import SimServer
 _MEAN_INTERVAL_MS = 20.0
 
 
-class ReplicationAckWorkload:
+class ReplicationConfirmationWorkload:
     """Requests confirmations through random nodes, and checks all nodes against the confirmed index."""
 
     def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
