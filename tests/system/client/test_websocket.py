@@ -386,7 +386,7 @@ def test_each_call_of_a_full_lane_gets_a_socket(node: RestNode) -> None:
         from raftkv.client.requests import Request
 
         warm_up()
-        (known,) = client._executor.sockets._pools.values()
+        (known,) = client._executor.websockets._pools.values()
         busy = []
         for _ in range(20 * MAX_HTTP_CALLS):
             if call := known.pool.send(Request("GET", "/v1/kv/k"), "/v1/kv/k", {}):
