@@ -5,11 +5,7 @@ every state machine receives it through the log.
 
 Rules:
 
-1. *The clock runs only while writes can be committed*, because only then can a client renew its lease. If
-   entries are pending but none commits, or if no majority confirms an idle leader, the clock runs for at most
-   one election timeout and then stops until the next commit or confirmed heartbeat round. A slow disk
-   therefore extends leases, though not indefinitely. The clock also stops while the leader is far behind in
-   applying entries, such as during a large deletion, because renewals get no response then.
+1. *The clock runs only while writes can be committed*, because only then can a client renew its lease.
 2. *A new leader resumes from its predecessor's time*, even if the last entry is much older. To make this
    possible, heartbeats carry the time, and each vote reports the latest time that the voter has observed.
 3. *Cluster time never runs faster than real time*, so that no lease expires before its TTL. A deposed leader
@@ -43,7 +39,11 @@ ZERO_TIMESTAMP = ClusterTimestamp(Term(0), 0)
 
 @dataclass(slots=True)
 class LeaderClock:
-    """A leader's source of cluster time for one term. ``now_ms`` is always the node's monotonic time."""
+    """A leader's source of cluster time for one term. ``now_ms`` is always the node's monotonic time.
+
+    The clock stops one election timeout after the last commit or, on an idle leader, after the last confirmed
+    heartbeat round (rule 1). A slow disk therefore extends leases, though not indefinitely.
+    """
 
     # The cluster time at ``last_able_to_commit_at_ms``, before subtracting ``stopped_duration_ms``.
     base_time_ms: float
@@ -54,7 +54,8 @@ class LeaderClock:
     # Initially infinite, so that the clock doesn't advance until the first call to ``record_able_to_commit``.
     last_able_to_commit_at_ms: float = float("inf")
 
-    # The cluster time at which the clock stops, if any. Set while the leader is behind in applying entries.
+    # The cluster time at which the clock stops. Set while the leader is far behind in applying entries, such
+    # as during a large deletion, because lease renewals get no response then.
     limit_ms: int | None = None
 
     # The total time that the clock has spent stopped at earlier limits.
@@ -69,8 +70,7 @@ class LeaderClock:
     def set_limit(self, now_ms: float, limit_ms: int | None) -> None:
         """Stop the clock at cluster time ``limit_ms``, or immediately if that time has passed.
 
-        None lets the clock run again, without jumping ahead. For example, if it stopped at 1,000 and would
-        have reached 1,300 by now, it resumes at 1,000, and ``stopped_duration_ms`` grows by 300.
+        None lets the clock resume from where it stopped, without jumping ahead.
         """
         reached_ms = self.cluster_time_at(now_ms)
         # Clear the old limit to measure how long it has held the clock back, and discount that time.
@@ -81,7 +81,6 @@ class LeaderClock:
 
     def record_able_to_commit(self, now_ms: float) -> None:
         """Record that the leader committed a write at ``now_ms``, or was idle and confirmed by a quorum."""
-        self.base_time_ms += min(
-            max(0.0, now_ms - self.last_able_to_commit_at_ms), self.max_unconfirmed_advance_ms
-        )
+        elapsed_ms = max(0.0, now_ms - self.last_able_to_commit_at_ms)
+        self.base_time_ms += min(elapsed_ms, self.max_unconfirmed_advance_ms)
         self.last_able_to_commit_at_ms = now_ms

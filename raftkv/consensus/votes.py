@@ -15,35 +15,33 @@ from raftkv.consensus.types import Entry, Index, RaftLimits
 def select_entries_to_send_with_vote(
     log: Log, request: PreVote | RequestVote, limits: RaftLimits
 ) -> tuple[Entry, ...] | None:
-    """Return the entries of ``log`` to send with a vote, or None if the vote must be denied.
+    """Return None if the vote must be denied, or else the entries to send with it (possibly none).
 
-    The result is empty if the candidate needs no entries. Otherwise, it holds everything after the last entry
-    that both logs are known to share. The vote is denied if those entries are compacted or exceed ``limits``.
+    These are all entries after the last one that both logs are known to share. The vote is denied if they are
+    compacted or exceed ``limits``.
     """
     if log.is_candidate_up_to_date(request.last_log_index, request.last_log_term):
         return ()
     if not isinstance(request, PaxosPreVote | Prepare):
-        # The candidate is behind, and uses Raft.
+        # A Raft candidate must not be behind.
         return None
 
-    # Look for the voter's last entry from the candidate's last term, up to the candidate's last index. The
-    # candidate has it too, because a log that contains an entry also contains all earlier entries from that
-    # term.
+    # The candidate has every entry of its last term up to its last index, so any such entry is in both logs.
     common_index = log.find_last_possible_match(request.last_log_index, request.last_log_term)
-    is_common = log.matches(common_index, request.last_log_term)
-    if not (is_common and request.commit_index <= common_index <= request.last_log_index):
+    is_in_both_logs = log.matches(common_index, request.last_log_term)
+    if not (is_in_both_logs and request.commit_index <= common_index <= request.last_log_index):
         # Fall back to the candidate's last committed entry.
         common_index = request.commit_index
         if common_index < log.boundary.index:
             # The entries that the candidate needs have been compacted.
             return None
         if not log.matches(common_index, request.commit_term):
-            # This log lacks a committed entry, so none of its later entries is committed.
+            # The voter lacks a committed entry, so it has no later committed entries to send either.
             return ()
     entries = log.slice(Index(common_index + 1), limits.max_promise_bytes)
 
     # Only possible with a faulty candidate whose commit index is beyond the end of its log.
     if not entries:
         return None
-    is_complete = entries[-1].index == log.last_index and len(entries) <= limits.max_promise_entries
-    return entries if is_complete else None
+    fits_in_vote = entries[-1].index == log.last_index and len(entries) <= limits.max_promise_entries
+    return entries if fits_in_vote else None

@@ -1,12 +1,10 @@
-"""The command queue, and how it selects the commands for each batch (docs/decisions/17-work-budget.md).
+"""Queues commands and groups them into batches, one per log entry (docs/decisions/17-work-budget.md).
 
-A *batch* is the list of commands in one log entry. The cost of applying a command is measured in *steps* of
-one to two microseconds (``state_machine/commands/cost.py``). Once a batch has cost more than
-``postpone_threshold_steps``, the state machine *postpones* its remaining commands: it skips them, and they
-must be replicated again. To avoid that, the queue estimates each command's cost from earlier batches, and
-fills a batch only with commands that it expects to be applied.
+The state machine limits the work per batch, counted in steps of one to two microseconds
+(``state_machine/commands/cost.py``). Commands beyond that budget are postponed, and must be replicated again.
+To avoid that, the queue fills each batch according to the costs measured in earlier batches.
 
-The estimates are local to this node. A wrong estimate affects performance, but not correctness.
+These estimates are local to this node. A wrong estimate affects performance, but not correctness.
 """
 
 from __future__ import annotations
@@ -22,11 +20,10 @@ from raftkv.state_machine.commands.cost import DEFAULT_WORK_LIMIT, postpone_thre
 from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.commands.results import PostponedResult
 
-# A maximum-size command gets its own batch, so it is enough to reserve 1 KiB for the batch id.
-MAX_COMMAND_BYTES = MAX_ENTRY_BYTES - (1 << 10)
+_BATCH_HEADER_RESERVE_BYTES = 1 << 10
+# The room for commands in one log entry. A single command may use all of it.
+MAX_COMMAND_BYTES = MAX_ENTRY_BYTES - _BATCH_HEADER_RESERVE_BYTES
 
-# The cost at which a batch counts as full. ``DEFAULT_WORK_LIMIT`` is the default step limit of a single
-# command.
 _FULL_BATCH_STEPS = postpone_threshold_steps(DEFAULT_WORK_LIMIT)
 
 # Maximum size of the MessagePack header that precedes each command in a batch.
@@ -35,13 +32,13 @@ _MAX_COMMAND_HEADER_BYTES = 5
 # Batches above this size, as in a bulk load, take longer to apply than their step count suggests.
 _SMALL_BATCH_BYTES = 16 << 10
 
-CostClass = tuple[int, int]
-"""(tag of the command's type, bit length of its size). Commands of one class share a cost estimate."""
+# Commands of the same type and similar size share a cost estimate.
+CostClass = tuple[int, int]  # (type tag, bit length of the size)
 
 
 @dataclass(slots=True)
 class PendingCommand(Waiter):
-    """An encoded command, with its request's deadline and *ticket* (the caller's handle for the result)."""
+    """An encoded command whose caller is waiting for the result."""
 
     data: bytes
     cost_class: CostClass
@@ -84,8 +81,8 @@ class CommandQueue:
             self.size_bytes += len(command.data)
 
     def _select_queue(self, command: PendingCommand) -> deque[PendingCommand]:
-        tag, _ = command.cost_class
-        return self._lease_renewals if tag == KEEP_ALIVE_TAG else self._regular_commands
+        type_tag, _ = command.cost_class
+        return self._lease_renewals if type_tag == KEEP_ALIVE_TAG else self._regular_commands
 
     def update_cost_estimates(self, batch: Sequence[PendingCommand], apply_result: ApplyResult) -> None:
         """Set the estimate for each cost class in ``batch`` to the mean cost measured in that batch."""
@@ -95,13 +92,13 @@ class CommandQueue:
         if not apply_result.total_steps and not self._steps_by_cost_class:
             # The batch cost no steps, and there are no estimates to remove.
             return
-        samples: defaultdict[CostClass, list[int]] = defaultdict(list)
+        samples_by_cost_class: defaultdict[CostClass, list[int]] = defaultdict(list)
         for position, command in enumerate(batch):
             if type(apply_result.results[position]) is not PostponedResult:
-                samples[command.cost_class].append(apply_result.command_steps.get(position, 0))
-        for cost_class, steps in samples.items():
-            if mean := sum(steps) // len(steps):
-                self._steps_by_cost_class[cost_class] = mean
+                samples_by_cost_class[command.cost_class].append(apply_result.command_steps.get(position, 0))
+        for cost_class, step_counts in samples_by_cost_class.items():
+            if mean_steps := sum(step_counts) // len(step_counts):
+                self._steps_by_cost_class[cost_class] = mean_steps
             else:
                 self._steps_by_cost_class.pop(cost_class, None)
 
@@ -112,17 +109,15 @@ class CommandQueue:
     def is_batch_expensive(self, batch: Sequence[PendingCommand], size_bytes: int) -> bool:
         """Return whether a batch is expected to be slow to apply.
 
-        Few such batches may be in flight (``max_inflight_expensive``), because lease renewals wait behind
-        them.
+        Such batches delay lease renewals, so ``max_inflight_expensive`` limits how many are in flight.
         """
-        steps = self._estimate_cost_steps(batch)
+        estimated_steps = self._estimate_cost_steps(batch)
         if size_bytes <= _SMALL_BATCH_BYTES:
-            # Allow a margin, because an ordinary full batch exceeds ``_FULL_BATCH_STEPS`` by its last
-            # command.
-            return steps > 2 * _FULL_BATCH_STEPS
-        # A larger batch is slower per step, so it gets no margin. Beyond ``max_batch_bytes``, the threshold
-        # grows with the size: a huge value costs many steps, but ``max_inflight_bytes`` already limits it.
-        return steps >= _FULL_BATCH_STEPS * max(1, size_bytes / self._limits.max_batch_bytes)
+            # Allow a margin, because even an ordinary full batch overshoots by its last command.
+            return estimated_steps > 2 * _FULL_BATCH_STEPS
+        # A huge value may cost proportionally more, because ``max_inflight_bytes`` already throttles it.
+        oversize_factor = max(1, size_bytes / self._limits.max_batch_bytes)
+        return estimated_steps >= _FULL_BATCH_STEPS * oversize_factor
 
     @property
     def has_full_batch(self) -> bool:
@@ -135,8 +130,8 @@ class CommandQueue:
     def pop_batch(self) -> list[PendingCommand]:
         """Remove and return the commands for the next batch, in execution order.
 
-        Lease renewals go first, so that expensive commands can't get them postponed. The state machine
-        exempts a renewal from postponement only if it has neither a user nor an idempotency key.
+        Lease renewals go first. Behind expensive commands, those that carry a user or an idempotency key
+        could be postponed.
 
         Renewals and regular commands can each claim half of ``max_batch_commands``, if size and cost allow.
         """
@@ -160,24 +155,20 @@ class CommandQueue:
     def _pop_regular_commands(self, max_count: int) -> list[PendingCommand]:
         """Pop the commands that fit in ``_FULL_BATCH_STEPS``, plus the oldest command that doesn't fit.
 
-        That *overflow* command goes last, where its cost can't cause another command to be postponed, unless
-        it was already postponed itself. ``max_count`` and ``max_batch_bytes`` also limit the batch.
-
-        For example, a batch is full at 2,000 steps, and the queue holds A (1,500), B (900), C (900) and D
-        (100). The result is A, D, B. C stays at the front of the queue, so cheap commands overtake expensive
-        ones.
+        Cheap commands may overtake expensive ones. For example, with a budget of 2,000 steps and a queue of A
+        (1,500), B (900), C (900) and D (100), the result is A, D, B, and C stays queued.
         """
         queue = self._regular_commands
         selected: list[PendingCommand] = []
         skipped: list[PendingCommand] = []
-        overflow: PendingCommand | None = None
+        first_over_budget: PendingCommand | None = None
         total_bytes = 0
         total_steps = 0
         for _ in range(min(len(queue), max_count)):
             command = queue.popleft()
             estimated_steps = self._steps_by_cost_class.get(command.cost_class, 0)
             fits_step_budget = total_steps + estimated_steps < _FULL_BATCH_STEPS
-            if overflow is not None and not fits_step_budget:
+            if first_over_budget is not None and not fits_step_budget:
                 skipped.append(command)
                 continue
             # The first command is accepted regardless of its size.
@@ -189,13 +180,13 @@ class CommandQueue:
                 total_steps += estimated_steps
                 selected.append(command)
             else:
-                overflow = command
+                first_over_budget = command
         queue.extendleft(reversed(skipped))
-        if overflow is not None:
-            selected.append(overflow)
-            # Move previously postponed commands to the front. Otherwise, new commands with underestimated
-            # costs could keep overtaking the overflow command and postpone it indefinitely.
-            if overflow.was_postponed:
+        if first_over_budget is not None:
+            # In the last position, its cost can't cause another command to be postponed.
+            selected.append(first_over_budget)
+            # Prevent starvation: new commands with underestimated costs could postpone it again and again.
+            if first_over_budget.was_postponed:
                 selected.sort(key=lambda command: command.was_postponed, reverse=True)
         return selected
 

@@ -1,20 +1,10 @@
-"""Waiting for every member to apply a write (``?replicated=all``, decision 107).
+"""Waiting until every member has applied a write and has it on disk (``?replicated=all``, decision 107).
 
-For example, a client's write through n1 is applied at index 10, and the client requests confirmation:
+The node that serves the client queries each member directly. A committed index identifies the same entry in
+every term, so this is independent of leaders and elections.
 
-1. n1 sends a query (an ``AppliedIndexRequest``) for index 10 directly to n2 and n3. A committed index
-   identifies the same entry in every term, so the protocol is independent of leaders and elections.
-2. A leader that gets a query sends any entries that it has deferred for idle followers (``wake_followers``).
-3. n2 and n3 each confirm once entry 10 is both applied *and* durable on their own disk.
-4. n1 completes the client's request, and stops querying.
-
-From then on, even a stale (local) read on any member sees the write. Two cases need care:
-
-- A member restarts. It serves no stale reads until it has reapplied the entry
-  (``FollowerHandler._maybe_mark_up_to_date``).
-- The membership changes. A request waits for all members of the latest committed membership and of any later
-  one in the log, so it stops waiting for a member whose removal commits. A node that learns of its removal
-  serves no stale reads until it applies an entry that adds it back (``Replica._update_is_member``).
+Afterwards, even a stale (local) read on any member sees the write. A member that restarts serves no such
+reads until it has reapplied the entry (``FollowerHandler._maybe_mark_up_to_date``).
 """
 
 from __future__ import annotations
@@ -40,12 +30,9 @@ class _ConfirmationRequest(NamedTuple):
 
 
 class PendingReplicationConfirmations:
-    """The ``RequestTracker`` for replication confirmations. Also replies to other members' queries.
+    """Tracks the client requests that wait for all members, and replies to other members' queries.
 
-    A request's result is the sorted list of members that haven't confirmed, so an empty list means success.
-
-    In each *turn* (iteration of the replica's loop), the replica calls ``before_ready``, applies committed
-    entries, and calls ``after_apply``.
+    Implements ``RequestTracker``. A request's result is the sorted list of members that haven't confirmed.
     """
 
     def __init__(self, node: ConsensusNode, context: TrackerContext, *, resend_interval_ms: float) -> None:
@@ -54,7 +41,6 @@ class PendingReplicationConfirmations:
         self._resend_interval_ms = resend_interval_ms
         # Sorted by ``required_index``.
         self._requests: deque[_ConfirmationRequest] = deque()
-        # The highest index that each member has confirmed.
         self._confirmed_index_by_member: dict[NodeId, Index] = {}
         self._highest_queried_index = Index(0)
         # When to repeat the queries, and when to check for expired requests; inf means never.
@@ -70,7 +56,7 @@ class PendingReplicationConfirmations:
 
     @property
     def is_active(self) -> bool:
-        """Whether a request or a peer's query is pending. If so, applying or persisting requires a turn."""
+        """Whether a client's request or a peer's query is pending."""
         return bool(self._requests or self._peer_queries)
 
     @property
@@ -82,10 +68,11 @@ class PendingReplicationConfirmations:
         self._requests.append(_ConfirmationRequest(index, ticket, deadline_ms))
         self._expiry_due_at_ms = min(self._expiry_due_at_ms, deadline_ms)
         self._activate()
+        # A leader may have deferred sending the entry to idle followers.
         self._node.wake_followers()
 
     def _activate(self) -> None:
-        """Join the ordered set of trackers that the replica calls in each turn."""
+        """Have the replica call ``before_ready`` and ``after_apply`` in each iteration of its loop."""
         self._context.active_trackers[self] = None
 
     def handle_message(self, sender: NodeId, message: AppliedIndexRequest | AppliedIndexReply) -> None:
@@ -108,22 +95,28 @@ class PendingReplicationConfirmations:
             return
         self._confirmed_index_by_member[self._node.node_id] = locally_confirmed_index
         confirmed_indexes = self._get_confirmed_indexes()
-        confirmed_by_all = min(confirmed_indexes.values())
-        completions = self._context.completions
-        while self._requests and self._requests[0].required_index <= confirmed_by_all:
-            completions.append((self._requests.popleft().ticket, []))
+        self._complete_requests_up_to(min(confirmed_indexes.values()))
         if now_ms >= self._expiry_due_at_ms:
-            completions += self.pop_expired(now_ms)
+            self._context.completions += self.pop_expired(now_ms)
         if self._requests:
             self._query_lagging_members_if_due(confirmed_indexes, now_ms)
         else:
-            self._confirmed_index_by_member.clear()
-            self._highest_queried_index = Index(0)
-            self._resend_due_at_ms = inf
-            self._expiry_due_at_ms = inf
+            self._reset_progress()
+
+    def _complete_requests_up_to(self, index: Index) -> None:
+        while self._requests and self._requests[0].required_index <= index:
+            request = self._requests.popleft()
+            unconfirmed_members: list[NodeId] = []
+            self._context.completions.append((request.ticket, unconfirmed_members))
+
+    def _reset_progress(self) -> None:
+        self._confirmed_index_by_member.clear()
+        self._highest_queried_index = Index(0)
+        self._resend_due_at_ms = inf
+        self._expiry_due_at_ms = inf
 
     def after_apply(self, ready: Ready, last_applied: Index, now_ms: float) -> bool:
-        """Return whether another turn is needed, to process the entries applied since ``before_ready``."""
+        """Return whether ``before_ready`` must run again, because more entries have been applied."""
         return last_applied != self._applied_index_at_turn_start and self.is_active
 
     def fail_all(self, error_type: type[RaftkvError], detail: str) -> None:
@@ -151,7 +144,11 @@ class PendingReplicationConfirmations:
         ]
 
     def _get_confirmed_indexes(self) -> dict[NodeId, Index]:
-        """Return the index that each member has confirmed, sorted by member."""
+        """Return the index that each member has confirmed, sorted by member.
+
+        A member counts from when its addition is in the log until its removal commits. Once it learns of its
+        removal, it serves no stale reads until it is added back (``Replica._update_is_member``).
+        """
         members = {member for membership in self._node.possible_memberships for member in membership.members}
         members.add(self._node.node_id)
         return {member: self._confirmed_index_by_member.get(member, Index(0)) for member in sorted(members)}

@@ -81,9 +81,6 @@ class _PendingChange:
 class PendingMembershipChanges:
     """The ``RequestTracker`` for membership changes.
 
-    In each *turn* (iteration of the replica's loop), the replica calls ``before_ready``, applies committed
-    entries, and calls ``after_apply``.
-
     ``next_attempt_id`` must be greater than any attempt id that this node has used before.
     """
 
@@ -137,7 +134,10 @@ class PendingMembershipChanges:
                 request.last_leader_and_term = None
                 request.resend_due_at_ms = _IMMEDIATELY
             if now_ms >= request.resend_due_at_ms:
-                self._send_unless_accepted(request, leader_and_term, now_ms)
+                if request.is_awaiting_apply:
+                    request.resend_due_at_ms = _NEVER
+                else:
+                    self._send_to_leader(request, leader_and_term, now_ms)
 
     def fail_all(self, error_type: type[RaftkvError], detail: str) -> None:
         for request in list(self._requests):
@@ -166,10 +166,7 @@ class PendingMembershipChanges:
                 self._complete(request, entry.index)
 
     def after_apply(self, ready: Ready, last_applied: Index, now_ms: float) -> bool:
-        """Complete or reschedule the requests whose awaited index is now applied.
-
-        Return whether another turn is needed immediately, because a request is due.
-        """
+        """Complete or reschedule the requests whose index is now applied. Return whether any is due now."""
         for request in list(self._requests):
             if request.done_index is not None and request.done_index <= last_applied:
                 self._complete(request, request.done_index)
@@ -182,13 +179,9 @@ class PendingMembershipChanges:
                     request.resend_due_at_ms = _IMMEDIATELY
         return self.due_at_ms <= now_ms
 
-    def _send_unless_accepted(
+    def _send_to_leader(
         self, request: _PendingChange, leader_and_term: tuple[NodeId | None, Term], now_ms: float
     ) -> None:
-        """Send ``request`` to the leader, or just stop its resend timer if it is ACCEPTED or DONE."""
-        request.resend_due_at_ms = _NEVER
-        if request.is_awaiting_apply:
-            return
         attempt_id = self._next_attempt_id
         if self._node.change_members(attempt_id, request.change, force=request.force):
             self._next_attempt_id += 1

@@ -129,11 +129,7 @@ class PendingTransfers:
         if leader is None:
             return None
         if request.sent_to is not None:
-            return (
-                self._make_transfer_failed_error(request)
-                if self._has_transfer_failed(request, request.sent_to)
-                else None
-            )
+            return self._make_transfer_failed_error(request) if self._has_transfer_failed(request) else None
         if rejection_reason := node.transfer_leadership(request.target, request.request_id):
             return _make_rejection_error(request, rejection_reason)
         request.sent_to = (leader, term)
@@ -142,10 +138,10 @@ class PendingTransfers:
         request.deadline_ms = min(request.deadline_ms, now_ms + timeout_ms)
         return None
 
-    def _has_transfer_failed(self, request: _TransferRequest, sent_to: tuple[NodeId, Term]) -> bool:
+    def _has_transfer_failed(self, request: _TransferRequest) -> bool:
         """Return whether the leader or term changed, or this node is leader and abandoned the transfer."""
         node = self._node
-        if (node.leader, node.current_term) != sent_to:
+        if (node.leader, node.current_term) != request.sent_to:
             return True
         is_superseded = request.target is not None and node.transfer_target != request.target
         return node.leader == node.node_id and (node.transfer_target is None or is_superseded)
