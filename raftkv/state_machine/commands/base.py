@@ -16,15 +16,14 @@ from raftkv.state_machine.commands.features import COMMAND_LEVELS, FEATURE_LEVEL
 class KeySpan(NamedTuple):
     """A key range ``[start, end)`` that a command accesses. An ``end`` of None means no upper bound.
 
-    A command's ``spans`` method yields its spans, which determine its required permissions and its shard. A
-    command that attaches keys to a lease yields an additional span with that ``lease`` id, which stands for
-    the use of the lease. In all other spans, ``lease`` is 0.
+    A command's spans determine the permissions that it needs, and the shard that it runs on.
     """
 
     start: bytes
     end: bytes | None
     reads: bool = False
     writes: bool = False
+    # If nonzero, this span belongs to that lease's shard. Attaching keys to a lease adds such a span.
     lease: int = 0
 
     @staticmethod
@@ -79,8 +78,9 @@ class CommandStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=
     def op(self) -> str:
         """The command's stable name in ``raftkv wal dump`` and in errors, such as ``delete_range``."""
         class_name = type(self).__name__
-        original_name = ORIGINAL_NAMES.get(class_name, class_name)
-        return "".join(f"_{char.lower()}" if char.isupper() else char for char in original_name)[1:]
+        stable_name = ORIGINAL_NAMES.get(class_name, class_name)
+        snake_case = "".join(f"_{char.lower()}" if char.isupper() else char for char in stable_name)
+        return snake_case[1:]  # without the leading underscore
 
     def describe(self) -> dict[str, Any]:
         """Return the struct's fields, plus its name under the key ``op``, for ``raftkv wal dump``.
@@ -96,13 +96,9 @@ class CommandStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=
 
 
 class KeylessCommand(CommandStruct, frozen=True):
-    """Base class for commands whose permissions don't depend on key spans of their own.
+    """Base class for commands that aren't authorized by key range, even if they mention a key.
 
-    Some of them do contain a key:
-
-    - ``GrantLease`` uses its key only to select a shard.
-    - ``PurgeKeyHistory`` needs an administrator, whatever its key.
-    - The user and idempotency wrappers must be unwrapped to get their command's spans.
+    For a wrapper such as ``UserCommand`` or ``IdempotentCommand``, use the spans of the command inside it.
     """
 
     def spans(self) -> Iterator[KeySpan]:

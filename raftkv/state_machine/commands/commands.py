@@ -1,22 +1,10 @@
-"""Top-level commands, their encoding in the log, and exactly-once application of batches (decision 10).
+"""The state machine's top-level commands, their encoding in the log, and deduplication of log entries.
 
-A command is a ``CommandStruct`` with a tag. It is encoded when it is proposed, and remains opaque bytes until
-the state machine decodes it. ``operations.py``, ``etcd.py`` and ``steps.py`` define further commands. Adding
-a command requires a new feature level (``features.py``). A command's ``spans`` are the key ranges that it
-accesses; a ``KeylessCommand`` declares none.
+A command is encoded when it is proposed, and remains opaque bytes until the state machine decodes it. Its
+``tag`` identifies its type in the log, and ``spans`` returns the key ranges that it accesses.
 
-A node combines the commands that its clients send in one *turn* (one iteration of the driver's loop) into
-*batches* of limited size. Each becomes one log entry (``LoggedBatch``, not to be confused with a
-``BatchCommand``). The node may have to submit a batch to several leaders, because it can't know whether an
-earlier leader committed it. The log can therefore contain duplicates, which ``AppliedBatches`` detects by
-their ``BatchId``:
-
-- ``node`` and ``incarnation`` (the node's startup counter) identify the batch's creator. In production,
-  ``node`` is the id of the node's data directory, not the node's name. Once a batch is applied, batches with
-  the same ``node`` and an earlier incarnation are dropped.
-- ``seq`` numbers the batches of an incarnation, starting at 1.
-- ``low_watermark`` declares that the creator has applied or abandoned every batch with a lower ``seq``. Such
-  batches are dropped if they appear later, so only sequence numbers at or above the watermark are tracked.
+``operations.py``, ``etcd.py`` and ``steps.py`` define further commands. Adding a command requires a new
+feature level (``features.py``). See docs/decisions/10-state-machine.md.
 """
 
 from __future__ import annotations
@@ -79,16 +67,13 @@ class Compact(KeylessCommand, frozen=True, tag=15):
 
 
 class TrimHistory(KeylessCommand, frozen=True, tag=21):
-    """Discard old history like ``Compact``, but only from memory.
-
-    Each node's *archive*, its on-disk history, still serves the discarded revisions.
-    """
+    """Like ``Compact``, but only in memory: each node's on-disk history still serves the old revisions."""
 
     revision: int
 
 
 class PurgeKeyHistory(KeylessCommand, frozen=True, tag=22):
-    """Erase the old versions of a key from the nodes' archives, and trim all in-memory history.
+    """Erase the old versions of a key from the on-disk history, and discard all in-memory history.
 
     The command has no key span, because it needs an administrator rather than a permission for ``key``.
 
@@ -154,10 +139,9 @@ class IdempotentCommand(KeylessCommand, frozen=True, tag=11):
 
 
 class SequencedCommand(KeylessCommand, frozen=True, tag=16):
-    """Apply ``command`` at most once, as write number ``seq`` of ``client``, while that client is tracked.
+    """Apply ``command`` at most once per ``client`` and sequence number, while that client is tracked.
 
-    This is a *numbered write*. ``low`` is the client's low watermark: the sequence number of its oldest
-    pending write. See ``state_machine/idempotency/numbered_keys.py``.
+    See ``state_machine/idempotency/numbered_keys.py``.
     """
 
     client: str
@@ -194,10 +178,7 @@ class RaiseFeatureLevel(KeylessCommand, frozen=True, tag=3):
 
 
 class ShardingCommand(KeylessCommand, frozen=True, tag=17):
-    """Wrapper for a sharding step, sent by the *home cluster*, which coordinates a sharded store.
-
-    ``home`` is the sender's cluster id.
-    """
+    """Wrapper for a sharding step from the cluster with the id ``home``, which coordinates the shards."""
 
     home: str
     step: ShardingStep
@@ -253,7 +234,8 @@ def peek_command_tag(data: bytes | memoryview) -> int:
     This is much cheaper than ``decode``. It never raises: the result for a malformed command is arbitrary.
     """
     try:
-        # The array's header and the tag take one byte each. A wrapper's last field is its command.
+        # A command is a msgpack array ``[tag, *fields]``, so byte 1 is its tag. A wrapper's last field is the
+        # wrapped command.
         while data[1] in _USER_AND_IDEMPOTENCY_TAGS:
             data = memoryview(_raw_fields_decoder.decode(data)[-1])
         return data[1]
@@ -282,23 +264,24 @@ def _decode_or_raise_value_error(decoder: Decoder[T], data: bytes | memoryview) 
         raise ValueError("transactions are nested too deeply") from None
 
 
-# -- batches -----------------------------------------------------------------------------------------------
+# -- log entries: batches of proposed commands -------------------------------------------------------------
 
 
 class BatchId(NamedTuple):
-    """A batch's unique id (decision 2)."""
+    """A batch's unique id (docs/decisions/02-exactly-once.md)."""
 
-    # The id of the creator's data directory, or its node id if the replica wasn't given a directory id.
+    # The id of the proposer's data directory, or its node id if the replica wasn't given a directory id.
     node: str
-    # The creator's startup counter.
+    # The proposer's startup counter. Once a batch is applied, those of earlier incarnations are dropped.
     incarnation: int
+    # Starts at 1 in each incarnation.
     seq: int
-    # The creator's oldest in-flight ``seq``.
+    # The proposer has applied or abandoned every batch with a lower ``seq``, so late copies are dropped.
     low_watermark: int
 
 
 class LoggedBatch(Struct, array_like=True, forbid_unknown_fields=True):
-    """The log format of a batch.
+    """The payload of a log entry: commands, from any number of clients, that one node proposed together.
 
     ``node`` through ``low_watermark`` are the fields of its ``BatchId``. ``wall_ms`` is the wall-clock time
     of the batch's creation, or 0 if unknown (``archive/clock.py``).
@@ -309,7 +292,7 @@ class LoggedBatch(Struct, array_like=True, forbid_unknown_fields=True):
     incarnation: int
     seq: int
     low_watermark: int
-    # The work budget of each command, in steps (``cost.py``).
+    # The maximum cost of each command (``cost.py``).
     work_limit: int
     # Each command is encoded separately, so that a malformed command doesn't invalidate the others.
     commands: list[memoryview]
@@ -353,7 +336,10 @@ class _BatchDedupSession:
 
 
 class AppliedBatches:
-    """Tracks the applied batches in one *session* per ``BatchId.node``, so that duplicates are skipped.
+    """Detects duplicate batches in the log, so that none is applied twice.
+
+    A node may have to submit a batch to several leaders, because it can't know whether an earlier leader
+    committed it.
 
     For example, with a low watermark of 5 and the applied sequence numbers {5, 7}, batch 4 is obsolete,
     batches 5 and 7 are duplicates, and batches 6 and 8 are new.
@@ -400,8 +386,8 @@ class AppliedBatches:
     def restore_row(self, values: list[Any]) -> None:
         """Restore a row from ``export_rows``. Raises ``ValueError`` if it is invalid or out of order."""
         match values:
-            case [str(node), int(incarnation), int(low_watermark), bytes(packed)] if len(packed) % 8 == 0:
-                applied_seqs = unpack(f"<{len(packed) // 8}Q", packed)
+            case [str(node), int(incarnation), int(low_watermark), bytes(uint64s)] if len(uint64s) % 8 == 0:
+                applied_seqs = unpack(f"<{len(uint64s) // 8}Q", uint64s)
             case _:
                 raise ValueError("not a session")
         # The ``int()`` patterns above also match bools.

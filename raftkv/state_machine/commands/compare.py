@@ -17,13 +17,13 @@ from raftkv.state_machine.store.slices import Sliced
 # A row's header starts with (create_revision, mod_revision, version).
 _TARGET_GETTERS: dict[int, Callable[[bytes], Any]] = {
     CompareTarget.VALUE: lambda row: unpack_item(row).value,
-    CompareTarget.VERSION: lambda row: unpack_header(row)[2],
     CompareTarget.CREATE_REVISION: lambda row: unpack_header(row)[0],
     CompareTarget.MOD_REVISION: lambda row: unpack_header(row)[1],
+    CompareTarget.VERSION: lambda row: unpack_header(row)[2],
     CompareTarget.LEASE: unpack_lease_id,
     CompareTarget.EXISTS: lambda row: 1,
 }
-_RELATIONS: dict[int, Callable[[Any, Any], bool]] = {
+_OPERATORS: dict[int, Callable[[Any, Any], bool]] = {
     CompareOperator.EQUAL: operator.eq,
     CompareOperator.NOT_EQUAL: operator.ne,
     CompareOperator.LESS: operator.lt,
@@ -36,12 +36,9 @@ def row_satisfies(row: bytes | None, compare: Compare) -> bool:
 
     For a missing key, all numeric targets are 0, and any comparison of the value is false.
     """
-    target = compare.target
-    relation = compare.relation
-    operand = compare.operand
     if row is None:
-        return target != CompareTarget.VALUE and _RELATIONS[relation](0, operand)
-    return _RELATIONS[relation](_TARGET_GETTERS[target](row), operand)
+        return compare.target != CompareTarget.VALUE and _OPERATORS[compare.relation](0, compare.operand)
+    return _OPERATORS[compare.relation](_TARGET_GETTERS[compare.target](row), compare.operand)
 
 
 def range_satisfies(
@@ -50,37 +47,34 @@ def range_satisfies(
     """Return whether the comparison holds for every row in a range, given as pages of ``(key, row)``.
 
     An empty range is treated as one missing key. This generator may yield between pages, so that a long scan
-    doesn't block the node. It charges the scan to ``budget``, in the cost unit *steps*, and raises
-    ``BudgetExceeded`` if that runs out.
+    doesn't block the node. Raises ``BudgetExceeded`` if the scan costs more than remains in ``budget``.
     """
     target = compare.target
     operand = compare.operand
     get_target = _TARGET_GETTERS[target]
-    relation = _RELATIONS[compare.relation]
+    apply_operator = _OPERATORS[compare.relation]
     reads_values = target == CompareTarget.VALUE
     # Every row in the range exists, so all rows would give the same answer.
     first_row_decides = target == CompareTarget.EXISTS
-    max_visits = budget.remaining_steps // ROW_VISIT_COST
-    visited_count = 0
+    max_cost = budget.remaining_steps
+    rows_cost = 0
+    values_cost = 0
     read_bytes = 0
-    read_steps = 0
     for page in pages:
-        read_steps_before = read_steps
+        values_cost_before_page = values_cost
         for _, row in page:
-            visited_count += 1
+            rows_cost += ROW_VISIT_COST
             if reads_values:
                 read_bytes += len(row)
-                read_steps = read_cost(read_bytes)
-            # Visits and steps can be added, because a visit costs one step.
-            if visited_count + read_steps > max_visits:
+                values_cost = read_cost(read_bytes)
+            if rows_cost + values_cost > max_cost:
                 raise budget.exhaust_and_make_error()
-            holds = relation(get_target(row), operand)
+            holds = apply_operator(get_target(row), operand)
             if not holds or first_row_decides:
-                budget.spend(visited_count * ROW_VISIT_COST + read_steps)
+                budget.spend(rows_cost + values_cost)
                 return holds
-        # The budget is charged only at the end, so report this page's steps for the decision to yield.
-        yield from budget.maybe_yield(SCAN_PAGE_ROWS + read_steps - read_steps_before)
-    budget.spend(visited_count * ROW_VISIT_COST + read_steps)
-    if visited_count == 0:
-        return row_satisfies(None, compare)
-    return True
+        page_cost = SCAN_PAGE_ROWS + values_cost - values_cost_before_page
+        yield from budget.maybe_yield(uncharged_steps=page_cost)
+    budget.spend(rows_cost + values_cost)
+    is_range_empty = rows_cost == 0
+    return row_satisfies(None, compare) if is_range_empty else True

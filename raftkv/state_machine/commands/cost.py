@@ -115,15 +115,13 @@ def format_over_budget_message(work_limit: int, needed_steps: int = 0) -> str:
     Other operations in the same ``BatchCommand`` may still have been applied. The message is stored for
     retries, which makes it part of the replicated state (see ``results.py``).
     """
-    work_exceeds_limit = (
-        f"at least {needed_steps} steps of work, and the limit is"
-        if needed_steps
-        else "more work than the limit of"
-    )
-    deletable_keys = format_deletion_limits(work_limit)
+    if needed_steps:
+        problem = f"needs at least {needed_steps} steps of work, and the limit is {work_limit} steps"
+    else:
+        problem = f"needs more work than the limit of {work_limit} steps"
     return (
-        f"the operation needs {work_exceeds_limit} {work_limit} steps, which is enough to delete "
-        f"{deletable_keys}; more can be deleted in pages. It was not applied. {BUDGET_ADVICE}"
+        f"the operation {problem}, which is enough to delete {format_deletion_limits(work_limit)}; "
+        f"more can be deleted in pages. It was not applied. {BUDGET_ADVICE}"
     )
 
 
@@ -174,10 +172,10 @@ def write_cost(value: bytes) -> int:
 
 def deletion_cost(rows: Mapping[bytes, bytes]) -> int:
     """Return the cost of deleting ``rows`` in a range deletion."""
-    # Visiting and fetching the keys costs the same as when their lease is revoked.
-    visit_and_fetch_cost = revocation_cost(rows)
+    cost_per_row = ROW_VISIT_COST + ROW_FETCH_COST + ROW_DELETE_COST
+    key_read_cost = sum([len(key) // _KIB for key in rows])
     leased_row_count = sum(map(has_lease, rows.values()))
-    return visit_and_fetch_cost + ROW_DELETE_COST * len(rows) + LEASE_GRANT_COST * leased_row_count
+    return cost_per_row * len(rows) + key_read_cost + LEASE_GRANT_COST * leased_row_count
 
 
 def revocation_cost(keys: Collection[bytes]) -> int:

@@ -1,13 +1,7 @@
-"""The commands behind the etcd-compatible API, and behind imports from etcd.
+"""The commands behind the etcd-compatible API, and behind live imports from a running etcd cluster.
 
-They are always wrapped in ``commands.EtcdEnvelope``, so their tags don't collide with the tags of other
-commands.
-
-For a key operation, ``spans`` yields the key ranges that it accesses, and ``min_cost`` is a lower bound on
-the work that it needs (``cost.py``). ``with_previous`` is etcd's ``prev_kv``: the result includes the
-replaced or deleted items.
-
-An import copies a running etcd cluster, and then follows its changes. It arrives as a sequence of *parts*.
+A ``tag`` only needs to be unique within its union, ``EtcdCommand`` or ``ImportPart``, because each union has
+its own wrapper: ``commands.EtcdEnvelope`` and ``EtcdImport``.
 """
 
 from __future__ import annotations
@@ -49,7 +43,7 @@ class EtcdPut(CommandStruct, frozen=True, tag=1):
     def spans(self) -> Iterator[KeySpan]:
         yield KeySpan.for_key(self.key, reads=self.with_previous, writes=True)
         if self.lease:
-            # This additional span stands for the use of the lease (see ``KeySpan``).
+            # Declare the use of the lease separately from the write to the key.
             yield KeySpan.for_key(self.key, writes=True, lease=self.lease)
 
     @property
@@ -167,12 +161,12 @@ EtcdOperation = EtcdPut | EtcdDelete | EtcdRange | EtcdTxn
 class BeginImport(CommandStruct, frozen=True, tag=1):
     """Remove any data left by an interrupted import, and start a new import.
 
-    The cleanup is incremental, so resend this part until ``more`` is false in its result.
+    The cleanup is incremental, so resend this command until its result reports that nothing remains.
     """
 
 
 class ImportLeases(CommandStruct, frozen=True, tag=2):
-    """Add leases, given as ``(id, ttl_ms)`` pairs. A TTL of ``MIN_TTL_MS`` marks a lease that has ended."""
+    """Add leases, given as ``(id, ttl_ms)`` pairs. Those that have expired in etcd have the minimum TTL."""
 
     leases: Annotated[Sequence[tuple[_LeaseId, _TtlMs]], Meta(max_length=_MAX_PART_ITEMS)]
 
@@ -237,7 +231,7 @@ class EtcdLogin(KeylessCommand, frozen=True, tag=8):
 
 
 class EtcdImport(KeylessCommand, frozen=True, tag=9):
-    """Wrapper for one part of an import. ``id`` identifies the import, and ``number`` orders its parts."""
+    """One part of an import, which copies an etcd cluster's data and then follows its changes."""
 
     id: int
     number: int

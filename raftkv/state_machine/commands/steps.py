@@ -1,14 +1,8 @@
-"""Sharding steps: the commands that add groups to a sharded store, and move shards between groups.
+"""The commands ("steps") that add Raft groups to a sharded store, and move shards between groups.
 
-Each *group* is a Raft cluster that serves some of the shards. The first group, the *home cluster*, has the
-table of shard owners and sends the steps. Restoring a group from a backup creates a new *incarnation* of it,
-with a new cluster id. Each step is wrapped in ``commands.ShardingCommand``, which identifies the incarnation
-of the home cluster that sent it.
-
-A move copies a shard from a *source* group to a *target* group: ``PrepareShard``, ``ImportShardChunk``,
-``FreezeShard``, and then either ``ActivateShard`` and ``DropShard``, or ``AbortMove`` and ``UnfreezeShard``.
-Each move of a shard has a higher *epoch* than the previous move. See ``state_machine/engine/shards.py`` for
-the protocol.
+The home cluster, which is the group that stores the table of shard owners, sends each step wrapped in a
+``commands.ShardingCommand`` that identifies the sender. See ``state_machine/engine/shards.py`` for the
+protocol.
 """
 
 from __future__ import annotations
@@ -30,18 +24,22 @@ _TtlMs = Annotated[int, Meta(gt=0, le=MAX_TTL_MS)]
 _TimeMs = Annotated[int, Meta(ge=0, le=1 << 48)]  # 9,000 years
 # A larger revision couldn't be stored, which would keep every node from restarting.
 _Revision = Annotated[int, Meta(ge=0, le=1 << 62)]
-# A revision that a group skips ahead to, past any revision that clients may remember from a replaced group.
+# A group skips ahead to this revision, so that it reuses no revision of a group that it replaces.
 # It also becomes the next lease id, so the limit on client-chosen lease ids applies.
-_UnusedRevision = Annotated[int, Meta(ge=0, le=MAX_CHOSEN_ID)]
+_StartRevision = Annotated[int, Meta(ge=0, le=MAX_CHOSEN_ID)]
+# Combines the id of an attempt to copy a shard with a position in that copy (``moves.make_chunk_number``).
+_ChunkNumber = Annotated[int, Meta(ge=0, le=1 << 62)]
+# Whether the lease was created implicitly for a key with a TTL, optionally paired with its user.
+_LeaseOrigin = bool | tuple[bool, str]
 
+# (key, packed value and metadata), or (key, None) if the key was deleted.
 MovedRow = tuple[bytes, bytes | None]
-"""A key and its row (its packed value and metadata). The row is None if the key was deleted."""
-MovedLease = tuple[_LeaseId, _TtlMs, _TimeMs, bool | tuple[bool, str]]
-"""A lease's id, TTL, expiry on the source's clock, and either ``is_implicit`` or ``(is_implicit, user)``."""
+# The time is the lease's expiry on the source group's clock.
+MovedLease = tuple[_LeaseId, _TtlMs, _TimeMs, _LeaseOrigin]
+# (idempotency key, age, ``StoredResult.fingerprint_and_shards``, ``StoredResult.result``)
 MovedResult = tuple[str, _TimeMs, bytes, bytes]
-"""An idempotency key, its age, and the fingerprint and result of its ``StoredResult``."""
+# A client's session for deduplicating writes, as returned by ``numbered_keys.pack_client_session``.
 MovedClient = tuple[str, int, int, bytes]
-"""A client's id, last use time, low watermark and packed results (``numbered_keys.pack_client_session``)."""
 
 
 # -- group membership: see ``state_machine/engine/sharding/group_membership.py`` ---------------------------
@@ -50,7 +48,6 @@ MovedClient = tuple[str, int, int, bytes]
 class BeginSharding(CommandStruct, frozen=True, tag=1):
     """Make this cluster the home cluster, which stores the shard table and initially owns all shards."""
 
-    # The home cluster's group name, and the URLs of its nodes.
     group: str
     urls: Sequence[str]
 
@@ -61,49 +58,42 @@ class JoinStore(CommandStruct, frozen=True, tag=2):
     The group serves nothing until it has applied ``ConfirmGroup``.
     """
 
-    # The group's name.
     group: str
     store_id: str
     group_id: str
     # Lease ids from this id upward encode their shard.
     first_lease: _LeaseId
-    revision: _UnusedRevision
+    revision: _StartRevision
 
 
 class ConfirmGroup(CommandStruct, frozen=True, tag=11):
-    """Let a group that has joined or was restored start serving, with the given state for each shard.
+    """Let a group that has joined or was restored start serving, with the given state for each shard."""
 
-    ``epochs`` and ``stages`` are indexed by shard, with one ``ShardStage`` per byte. The step is rejected as
-    outdated unless ``changed_at`` is the revision at which the group's ``GroupMembership`` last changed.
-    """
-
+    # The step is rejected as outdated unless this equals ``GroupMembership.changed_revision``.
     changed_at: int
+    # Both are indexed by shard. Each byte of ``stages`` is a ``ShardStage``.
     epochs: Annotated[Sequence[int], Meta(min_length=SHARDS, max_length=SHARDS)]
     stages: Annotated[bytes, Meta(min_length=SHARDS, max_length=SHARDS)]
 
 
 class SwitchHomeCluster(CommandStruct, frozen=True, tag=12):
-    """Switch this group's home cluster from ``former`` to the sender.
-
-    ``former`` is a cluster id, or "" if this group was restored and has no home cluster yet.
-    """
+    """Make the sender this group's home cluster."""
 
     store_id: str
+    # Empty if this group was restored from a backup, and has no home cluster yet.
     former: str
-    revision: _UnusedRevision
+    revision: _StartRevision
 
 
 class LeaveStore(CommandStruct, frozen=True, tag=13):
-    """Record that this group was removed from its store.
+    """Record that this group was removed from the sharded store."""
 
-    ``changed_at`` is a revision, and is checked as in ``ConfirmGroup``.
-    """
-
+    # Checked as in ``ConfirmGroup``.
     changed_at: int
 
 
 class FenceGroup(CommandStruct, frozen=True, tag=14):
-    """Mark this incarnation of the group as replaced by another. Accepted from any cluster."""
+    """Record that another cluster has replaced this one as the group. Accepted from any sender."""
 
 
 class BecomeHomeCluster(CommandStruct, frozen=True, tag=15):
@@ -122,9 +112,15 @@ AnyMembershipStep = (
 
 
 class MoveStep(CommandStruct, frozen=True):
-    """Base class for the steps of a shard move. ``shard`` and ``epoch`` together identify the move."""
+    """Base class for the steps that move a shard from a source group to a target group.
+
+    - Copy: ``PrepareShard``, ``ImportShardChunk`` and ``FreezeShard``.
+    - Commit with ``ActivateShard`` and ``DropShard``, or roll back with ``AbortMove`` and ``UnfreezeShard``.
+    - Clean up: ``SweepShard``.
+    """
 
     shard: Annotated[int, Meta(ge=0, lt=SHARDS)]
+    # Identifies the move. It increases with each move of the shard.
     epoch: Annotated[int, Meta(gt=0)]
 
 
@@ -133,17 +129,12 @@ class PrepareShard(MoveStep, frozen=True, tag=3):
 
 
 class ImportShardChunk(MoveStep, frozen=True, tag=4):
-    """On the target: store one chunk of the shard, which was read at the source's ``revision``.
+    """On the target: store one chunk of the shard."""
 
-    ``number`` identifies the copy of the shard, and this chunk's position in it
-    (``moves.make_chunk_number``).
-
-    One chunk has ``rows`` of None, which marks that all rows have been sent. Leases without keys are only
-    sent from that chunk onward.
-    """
-
-    number: _Revision
+    number: _ChunkNumber
+    # The revision at which the source read this chunk.
     revision: _Revision
+    # None marks the end of the rows. Leases without keys are never sent before that marker.
     rows: Sequence[MovedRow] | None
     leases: Sequence[MovedLease] = ()
     results: Sequence[MovedResult] = ()
@@ -162,9 +153,8 @@ class FreezeShard(MoveStep, frozen=True, tag=5):
 class ActivateShard(MoveStep, frozen=True, tag=6):
     """On the target: start serving the shard, if all of its chunks were imported."""
 
-    # The ``ImportShardChunk.number`` that the last imported chunk must have.
     pieces: int
-    # The source's revision (``frozen_at``) and cluster time (``frozen_ms``) when it applied ``FreezeShard``.
+    # The source's revision and cluster time when it applied ``FreezeShard``.
     frozen_at: _Revision
     frozen_ms: _TimeMs
     # The source's next lease id.
@@ -180,11 +170,11 @@ class UnfreezeShard(MoveStep, frozen=True, tag=8):
 
 
 class DropShard(MoveStep, frozen=True, tag=9):
-    """On the source: release the shard, because the target now serves it."""
+    """On the source: give up the shard, which the target now serves. ``SweepShard`` deletes its rows."""
 
 
 class SweepShard(MoveStep, frozen=True, tag=10):
-    """Delete leftover rows of the shard. Once none remain, a sweep with empty ``keys`` deletes its leases."""
+    """Delete ``keys``, which a move left behind. After the last key, an empty sweep deletes the leases."""
 
     keys: Annotated[Sequence[bytes], Meta(max_length=MAX_SWEEP_ITEMS)] = ()
 

@@ -60,16 +60,14 @@ class CustomChunkDecoder:
             raise ValueError(f"not a chunk: {error}") from None
         match values:
             # Releases up to 0.3.0 wrote a str payload if the custom machine's ``snapshot`` returned a str.
-            case [tag, int(time_ms), int(remaining), bytes(payload) | str(payload)] if (
-                tag == _CHUNK_TAG and remaining >= 0 and time_ms >= 0
-            ):
-                if self._remaining_bytes is None:
-                    expected_remaining = remaining
-                else:
-                    expected_remaining = self._remaining_bytes - len(payload)
-                # Only the last chunk may have an empty payload.
-                if remaining == expected_remaining and (payload or not remaining):
-                    self._remaining_bytes = remaining
+            case [tag, int(time_ms), int(remaining_bytes), bytes(payload) | str(payload)]:
+                is_header_valid = tag == _CHUNK_TAG and remaining_bytes >= 0 and time_ms >= 0
+                is_in_sequence = (
+                    self._remaining_bytes is None or self._remaining_bytes == len(payload) + remaining_bytes
+                )
+                is_last = remaining_bytes == 0
+                if is_header_valid and is_in_sequence and (payload or is_last):
+                    self._remaining_bytes = remaining_bytes
                     self.time_ms = time_ms
                     data = payload.encode() if isinstance(payload, str) else payload
                     self.size_bytes += len(data)

@@ -27,9 +27,8 @@ from raftkv.state_machine.store.row import ACCOUNTS_PREFIX
 
 MAX_ALARMS = 100
 MAX_LOGINS = 100_000
-# The last operation of every transaction that changes accounts (users, roles or tokens). It marks the
-# transaction as one that needn't consume a revision. In older logs, this put has an empty value, so it
-# doesn't match, and those transactions do consume a revision.
+# Every transaction that changes accounts (users, roles or tokens) ends with this put, so that it needn't
+# consume a revision. Those in older logs put an empty value instead, and do consume one.
 ACCOUNTS_CHANGED_MARKER = Put(ACCOUNTS_PREFIX + b"changed", b"1")
 
 
@@ -50,7 +49,7 @@ class ImportState:
 
     id: int = 0
     phase: int = ImportPhase.NONE
-    # An import arrives as numbered commands, its *parts*. This is the number of the last applied part.
+    # An import arrives in numbered parts, one per command. This is the last one applied.
     last_part_number: int = 0
     # The cluster time at which that part was applied.
     last_part_at_ms: int = 0
@@ -67,7 +66,8 @@ class ImportState:
     def rejection_reason(self, command: Command) -> RejectionReason | None:
         """Return why ``command`` must be rejected while an import is running, or None if it is allowed.
 
-        During an import, only the source etcd cluster may assign revisions.
+        Only the source etcd cluster may assign revisions, so only the import itself, housekeeping, logins,
+        alarms and account changes are allowed.
         """
         match command:
             case UserCommand():
@@ -104,10 +104,10 @@ def _only_changes_accounts(operation: Operation) -> bool:
     if isinstance(operation, Put) and operation != Put(operation.key, operation.value):
         return False
     return all(
-        span.writes
-        and span.start.startswith(ACCOUNTS_PREFIX)
-        and (span.end or b"").startswith(ACCOUNTS_PREFIX)
-        for span in operation.spans()
+        key_range.writes
+        and key_range.start.startswith(ACCOUNTS_PREFIX)
+        and (key_range.end or b"").startswith(ACCOUNTS_PREFIX)
+        for key_range in operation.spans()
     )
 
 
@@ -137,7 +137,9 @@ class EtcdState:
 
     def export_values(self) -> list[int]:
         """Return the import state and alarms as a flat list for a snapshot, or [] if there are none."""
-        values = [*astuple(self.last_import), *(number for alarm in self.alarms for number in alarm)]
+        values = list(astuple(self.last_import))
+        for member_id, alarm_type in self.alarms:
+            values += (member_id, alarm_type)
         return values if any(values) else []
 
     def restore_values(self, values: list[Any]) -> None:

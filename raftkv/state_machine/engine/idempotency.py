@@ -1,13 +1,8 @@
 """At-most-once execution of commands that have an idempotency key.
 
-The first execution stores its result, and retries receive that result for as long as it is stored. A large
-result loses its details (``pack_for_retry``). The tables that hold these results are in
-``state_machine/idempotency/``.
-
-An idempotency key is either a string chosen by the user, or a *numbered key*: a client id and a sequence
-number. A *numbered write* (``SequencedCommand``) is a command with such a key. Keys are *scoped* to their
-user, so that different users' keys don't collide. A *fingerprint* identifies the request, to detect the reuse
-of a key for a different request.
+The first execution stores its result, abridged if it is large, and retries receive that result for as long as
+it is stored. A key is either a string chosen by the user, or a client id with a sequence number. Each user
+has a separate namespace of keys. The tables of results are in ``state_machine/idempotency/``.
 """
 
 from __future__ import annotations
@@ -38,11 +33,11 @@ _FALLBACK_BATCH_SHARD = 0
 
 def execute_new_numbered_writes(
     state: MachineState,
-    client: str,
+    client_id: str,
     writes: Iterable[SequencedCommand],
-    put_all: Callable[[list[PlainWrite]], list[Result]],
+    apply_writes: Callable[[list[PlainWrite]], list[Result]],
 ) -> list[Result]:
-    """Execute one client's leading ``writes`` in bulk, and return one result per executed write.
+    """Execute one client's ``writes`` in bulk, and return one result per executed write.
 
     This is a fast path with the same effect as calling ``execute_once`` on each write. It stops before the
     first write that is a retry or needs other special handling. Every write must wrap a put or delete that
@@ -51,12 +46,12 @@ def execute_new_numbered_writes(
     table = state.numbered_keys
     time_ms = state.time_ms
     shards = state.shards
-    # Only the scoped client id is needed, so the key's sequence numbers are placeholders.
-    scoped_client_id = table.scope_key(state.current_user, NumberedKey(client, 0, 0)).client
+    placeholder_key = NumberedKey(client_id, 0, 0)
+    scoped_client_id = table.scope_key(state.current_user, placeholder_key).client
     new_writes = table.admit_writes_in_bulk(scoped_client_id, writes, time_ms)
     if not new_writes:
         return []
-    results = put_all([cast(PlainWrite, as_plain_write(write.command)) for write in new_writes])
+    results = apply_writes([cast(PlainWrite, as_plain_write(write.command)) for write in new_writes])
     stored_results = {}
     for write, result in zip(new_writes, results, strict=True):
         shard = None if shards is None else shards.shard_of_command(write.command)
@@ -81,34 +76,33 @@ def as_plain_write(command: object) -> PlainWrite | None:
 
 def execute_once(
     state: MachineState,
-    key: str | NumberedKey,
-    fingerprint: bytes,
+    idempotency_key: str | NumberedKey,
+    request_fingerprint: bytes,
     command: RequestCommand,
     execute: Callable[[RequestCommand], Sliced[Result]],
 ) -> Sliced[Result]:
     """Execute ``command`` and store its result, or return the stored result if this is a retry.
 
-    In a sharded store, a client's batch request is split into one ``BatchCommand`` per shard, all with the
-    same key. Each of them is executed once (``state_machine/idempotency/stored_result.py``).
+    Like ``execute``, this is a generator that pauses between the slices of a long command.
     """
     # The two tables have the same methods, but different key types.
-    table: Any = state.idempotency_keys if isinstance(key, str) else state.numbered_keys
-    scoped_key = table.scope_key(state.current_user, key)
-    # The table returns the key's stored result, a reason to reject the key, or None if the key is new.
-    stored: StoredResult | RejectionReason | None = table.admit_write(scoped_key, state.time_ms)
+    table: Any = state.idempotency_keys if isinstance(idempotency_key, str) else state.numbered_keys
+    scoped_key = table.scope_key(state.current_user, idempotency_key)
+    admission: StoredResult | RejectionReason | None = table.admit_write(scoped_key, state.time_ms)
     revision = state.store.revision
-    if isinstance(stored, RejectionReason):
-        return RejectedResult(*stored, revision)
+    if isinstance(admission, RejectionReason):
+        return RejectedResult(*admission, revision)
+    stored = admission  # None if the key is new
 
     shard = None if state.shards is None else state.shards.shard_of_command(command)
-    # Set only for a ``BatchCommand`` in a sharded store.
+    # A sharded store splits a batch request into one ``BatchCommand`` per shard, all with the same key. Each
+    # is executed once, so their results are stored by shard (``idempotency/stored_result.py``).
     batch_shard: int | None = None
     if state.shards is not None and isinstance(command, BatchCommand):
         batch_shard = _FALLBACK_BATCH_SHARD if shard is None else shard
 
     if stored is not None:
-        # Compare the prefix, to ignore the suffix that identifies the result's shards.
-        is_same_request = stored.fingerprint_and_shards.startswith(fingerprint)
+        is_same_request = stored.fingerprint_and_shards.startswith(request_fingerprint)
         if not is_same_request:
             detail = "this idempotency key was already used for a different request"
             return RejectedResult(RejectionCode.KEY_REUSED, detail, revision)
@@ -118,8 +112,8 @@ def execute_once(
     result = yield from execute(command)
     if batch_shard is None:
         packed = pack_for_retry(result, state.store.revision)
-        table.add(scoped_key, StoredResult.for_command(state.time_ms, fingerprint, shard, packed))
+        table.add(scoped_key, StoredResult.for_command(state.time_ms, request_fingerprint, shard, packed))
     # Any result but a ``BatchResult`` means that none of the batch's operations ran, so nothing is stored.
     elif isinstance(result, BatchResult):
-        table.add(scoped_key, StoredResult.for_batch(state.time_ms, fingerprint, batch_shard, result))
+        table.add(scoped_key, StoredResult.for_batch(state.time_ms, request_fingerprint, batch_shard, result))
     return result

@@ -1,20 +1,17 @@
 """``KvMachine``, the deterministic state machine that applies log entries to the key-value store.
 
-``apply_in_slices`` decodes a log entry, removes expired leases and, unless the entry is a duplicate, executes
-its commands in order. Every committed entry produces the same result on every node. Invalid content never
-raises an exception: a malformed entry is ignored, and a malformed command gets an error result.
+Start at ``apply_in_slices``. It decodes a log entry, removes expired leases and, unless the entry is a
+duplicate, executes its commands in order. Invalid content never raises an exception: a malformed entry is
+ignored, and a malformed command gets an error result.
 
-``_execute_all`` sends each command down one of three paths:
+Three mechanisms keep expensive commands from blocking the node:
 
-- Adjacent ``PlainWrite`` commands (puts and deletes without a condition, lease or TTL) are applied in bulk
-  (``_apply_plain_writes``).
-- A put or delete with only a condition is applied on its own (``_apply_unleased_write``).
-- Any other command goes to its handler (``_dispatch``) with a ``WorkBudget``, measured in steps, and is
-  rejected if it exceeds that budget. Once an entry has used too many steps, its remaining commands of this
-  kind, except bare keepalives, are postponed: their node proposes them again.
+- Methods that return ``Sliced`` are generators that yield every few milliseconds
+  (``state_machine/store/slices.py``).
+- A command is rejected if its cost exceeds its ``WorkBudget`` (``state_machine/commands/cost.py``).
+- Once an entry has cost too much, its remaining commands are postponed: their node proposes them again.
 
-Methods that return ``Sliced`` are generators. They yield every few milliseconds, so that a long command
-doesn't block the node (``state_machine/store/slices.py``).
+Puts and deletes without a lease or TTL are cheap, so they take fast paths that need no budget.
 """
 
 from __future__ import annotations
@@ -123,9 +120,8 @@ class HistoryListener(Protocol):
 class KvMachine(MachineState):
     """The ``StateMachine`` implementation for the key-value store.
 
-    Both individual commands and whole log entries have a cost limit (``state_machine/commands/cost.py``).
-    Between the slices of a long command, readers see the store as it was before that command. A
-    ``BatchCommand`` isn't atomic, so they may see some of its commands.
+    While a long command is suspended, readers see the store as it was before that command. A ``BatchCommand``
+    isn't atomic, so they may see some of its commands.
     """
 
     def __init__(self) -> None:
@@ -142,13 +138,12 @@ class KvMachine(MachineState):
         self.history_listener: HistoryListener | None = None
         # Buckets of the old store after a snapshot was installed. They are freed incrementally.
         self._buckets_to_free: list[Bucket] = []
-        # Can veto commands through its ``rejection_reason``. It is the running etcd import if there is one,
-        # otherwise the shard state. None if there is neither, which allows every command.
+        # Decides which commands to reject: the running etcd import, or else the shard state, if any.
         self._command_guard: GroupShardState | ImportState | None = None
-        # The current entry's per-command work limit, and the steps spent on the entry so far.
+        # The current entry's cost limit per command, and its total cost so far.
         self._command_work_limit = 0
         self._entry_steps = 0
-        # The steps spent on each command of the current entry, keyed by position.
+        # The cost of each command of the current entry, keyed by position.
         self._command_steps: dict[int, int] = {}
 
     def check_supported(self, command: bytes) -> None:
@@ -164,10 +159,10 @@ class KvMachine(MachineState):
         except ValueError:
             # Every release rejects a malformed command when it applies it.
             return
-        for struct in decoded.walk():
-            if struct.feature_level > self.feature_level:
+        for part in decoded.walk():
+            if part.feature_level > self.feature_level:
                 raise UpgradeUnfinished(
-                    f"{struct.op} was not applied: it needs feature level {struct.feature_level}, and "
+                    f"{part.op} was not applied: it needs feature level {part.feature_level}, and "
                     f"this node has only seen the cluster reach level {self.feature_level}. Upgrade all "
                     "members, start those that are down, and try again",
                     retry_after_ms=1000,
@@ -251,10 +246,9 @@ class KvMachine(MachineState):
     def _advance_time_and_expire_leases(self, time_ms: int) -> Sliced[None]:
         """Advance cluster time, and remove expired leases together with their keys.
 
-        Expiry stops at half of ``postpone_threshold_steps``, to leave room for the entry's commands. Later
-        entries remove the remaining expired leases, which can still be renewed until then. A lease is always
-        removed as a whole, so a lease with thousands of keys can overshoot enough to postpone this entry's
-        expensive commands.
+        Expiry stops at half of the entry's cost limit, to leave room for its commands. Later entries remove
+        the remaining expired leases, which can still be renewed until then. A lease is removed as a whole, so
+        one with thousands of keys can overshoot enough to postpone this entry's expensive commands.
         """
         self.time_ms = time_ms
         self.store.history.time_ms = time_ms
@@ -300,17 +294,13 @@ class KvMachine(MachineState):
     ) -> Sliced[list[Result]]:
         """Execute the commands of a log entry, or of a ``BatchCommand``, which passes its ``shared_budget``.
 
-        For speed, adjacent plain writes from one user are executed in bulk. The effect is the same as
-        executing them one by one. For example, ``[Put, Put, Delete, Txn, Put]`` takes three iterations: the
-        first three writes, the transaction, and the last write.
-
-        Writes that are executed together either have no idempotency keys, or are all numbered writes from one
-        client. A numbered write (``SequencedCommand``) uses a client id and a sequence number as its key.
+        For speed, one user's adjacent puts and deletes without a condition, lease or TTL (``PlainWrite``) are
+        executed in bulk, with the same effect as one by one. For example, ``[Put, Put, Delete, Txn, Put]``
+        takes three iterations: the first three writes, the transaction, and the last write.
         """
         results: list[Result] = []
-        # The user of commands without a ``UserCommand`` wrapper: the user of the enclosing ``BatchCommand``,
-        # if any.
-        outer_user = self.current_user
+        # The commands in a ``BatchCommand`` inherit its user.
+        default_user = self.current_user
         # Every command produces one result, so the result count is the position of the next command.
         while (position := len(results)) < len(commands):
             command = commands[position]
@@ -319,19 +309,18 @@ class KvMachine(MachineState):
                 continue
 
             unwrapped: Command = command
-            self.current_user = outer_user
+            self.current_user = default_user
             if type(command) is UserCommand:
                 unwrapped = command.command
                 self.current_user = command.user
 
-            has_user_wrapper = unwrapped is not command
             guard = self._command_guard
             rejection = None if guard is None else guard.rejection_reason(unwrapped)
             if rejection is not None:
                 results.append(self._build_rejection(*rejection))
                 continue
             if (write := as_plain_write(unwrapped)) is not None:
-                writes = self._collect_adjacent_plain_writes(write, commands, position, outer_user)
+                writes = self._collect_adjacent_plain_writes(write, commands, position, default_user)
                 results += self._apply_plain_writes(writes)
                 continue
             if type(unwrapped) is SequencedCommand:
@@ -340,37 +329,33 @@ class KvMachine(MachineState):
                     results += bulk_results
                     continue
 
-            if has_user_wrapper and is_unleased_write(unwrapped):
-                # A conditional write inside ``UserCommand``. Execute it unwrapped, because the wrapper would
-                # need a budget, and could be postponed.
-                results.append((yield from self._execute_command(unwrapped, shared_budget)))
-            else:
-                steps_before = self._entry_steps
-                results.append((yield from self._execute_command(command, shared_budget)))
-                is_top_level = shared_budget is None
-                if is_top_level and self._entry_steps > steps_before:
-                    self._command_steps[position] = self._entry_steps - steps_before
-        self.current_user = outer_user
+            if type(command) is UserCommand and is_unleased_write(unwrapped):
+                # Drop the wrapper, which would make this cheap write need a budget, and risk postponement.
+                command = unwrapped
+            cost_before = self._entry_steps
+            results.append((yield from self._execute_command(command, shared_budget)))
+            is_top_level = shared_budget is None
+            if is_top_level and self._entry_steps > cost_before:
+                self._command_steps[position] = self._entry_steps - cost_before
+        self.current_user = default_user
         return results
 
     def _collect_adjacent_plain_writes(
-        self, first: PlainWrite, commands: _Commands, start: int, outer_user: str
+        self, first: PlainWrite, commands: _Commands, start: int, default_user: str
     ) -> list[PlainWrite]:
         """Return ``first``, from ``commands[start]``, and the same user's plain writes that follow it."""
         writes = [first]
         for position in range(start + 1, len(commands)):
             command = commands[position]
-            user = outer_user
+            user = default_user
             if type(command) is UserCommand:
                 user = command.user
                 command = command.command
             write = as_plain_write(command)
             if write is None or user != self.current_user:
                 break
-            if (
-                self._command_guard is not None
-                and self._command_guard.rejection_reason(cast(Command, command)) is not None
-            ):
+            guard = self._command_guard
+            if guard is not None and guard.rejection_reason(cast(Command, command)) is not None:
                 break
             writes.append(write)
         return writes
@@ -378,7 +363,7 @@ class KvMachine(MachineState):
     def _try_execute_numbered_writes(
         self, first: SequencedCommand, commands: _Commands, start: int
     ) -> list[Result]:
-        """Execute ``first``, at position ``start``, in bulk with the numbered writes that follow it.
+        """Execute ``first``, at position ``start``, in bulk with its client's following plain writes.
 
         Return an empty list if ``first`` isn't eligible for this fast path.
         """
@@ -398,7 +383,7 @@ class KvMachine(MachineState):
         yield first
         for position in range(start + 1, len(commands)):
             command = commands[position]
-            # Numbered writes never occur inside a ``BatchCommand``, so there is no outer user to inherit.
+            # A ``SequencedCommand`` is never inside a ``BatchCommand``, so it has no user to inherit.
             user = NO_USER
             if type(command) is UserCommand:
                 user = command.user
@@ -451,8 +436,8 @@ class KvMachine(MachineState):
     def _execute_or_postpone(self, command: Command) -> Sliced[Result]:
         """Execute a command with a fresh budget, or postpone it if the entry has already cost too much.
 
-        A bare ``KeepAlive`` is never postponed, because its lease might expire. This exemption doesn't cover
-        keepalives with a user or an idempotency key, so nodes put keepalives first in an entry.
+        A ``KeepAlive`` isn't postponed, because its lease might expire. One that is wrapped with a user or an
+        idempotency key isn't exempt, so nodes put keepalives first in an entry.
         """
         if self._must_postpone and type(command) is not KeepAlive:
             return PostponedResult(command)
@@ -507,7 +492,6 @@ class KvMachine(MachineState):
             return (yield from self._execute_atomically(command, budget))
         match command:
             case SequencedCommand():
-                # ``low`` is the sequence number of the client's oldest pending write.
                 key: NumberedKey | str = NumberedKey(command.client, command.seq, command.low)
                 return (
                     yield from execute_once(
@@ -625,9 +609,9 @@ class KvMachine(MachineState):
         - in a sharded store, where groups compare revisions to find the newer copy of the accounts;
         - at revision 0, because the first row needs revision 1, which is etcd's initial revision.
         """
-        # An account change is a transaction whose ``then`` branch ends with ``ACCOUNTS_CHANGED_MARKER``. The
-        # slice allows for an empty branch.
-        changes_accounts = type(command) is Txn and ACCOUNTS_CHANGED_MARKER in command.then[-1:]
+        if type(command) is not Txn or not command.then:
+            return False
+        changes_accounts = command.then[-1] == ACCOUNTS_CHANGED_MARKER
         return changes_accounts and self.shards is None and self.store.revision > 0
 
     def _build_over_budget_rejection(self) -> RejectedResult:

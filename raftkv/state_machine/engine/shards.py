@@ -1,31 +1,8 @@
-"""A group's shard state: which shards it serves, how shards move, and which shard a command belongs to.
+"""Which shards a Raft group serves, how shards move between groups, and which shard a command belongs to.
 
-A sharded store divides its keys into shards, and its shards among *groups*, each of which is a Raft cluster.
-One group, the *home cluster*, coordinates the others, and maintains a table of shard owners. That table is
-only a routing hint: a group's own log is the authority on which shards it serves.
-
-A shard moves from a source group to a target group in steps, each of which is a command in one group's log.
-The steps change the shard's ``ShardStage`` in the two groups::
-
-    step               applied by   source stage   target stage
-    PrepareShard       target       SERVING        STAGING
-    ImportShardChunk   target       SERVING        STAGING        (once per chunk)
-    FreezeShard        source       FROZEN         STAGING        (then the last chunks are imported)
-    ActivateShard      target       FROZEN         SERVING
-    DropShard          source       NONE           SERVING
-
-If ``AbortMove`` reaches the target before ``ActivateShard``, the move is aborted, and ``UnfreezeShard``
-returns the source to SERVING. Every move has a higher *epoch* than the previous move, so delayed, duplicated
-and reordered steps are safe.
-
-Two groups never serve the same shard: the source stops before the target is activated, and resumes only after
-the target has applied ``AbortMove``. ``tests/unit/state_machine/test_sharding.py`` tries every order of
-steps.
-
-A group serves no shards until the home cluster has confirmed it as a member (``GroupStatus``). Each step
-carries the home cluster's *incarnation*: its cluster id, which changes when it is restored from a backup. A
-group only accepts move steps from one incarnation, which it *follows*
-(docs/decisions/48-identity-of-groups.md).
+A sharded store divides its keys into shards, and its shards among Raft groups. One group, the home cluster,
+coordinates the others, and maintains a table of shard owners. That table is only a routing hint: a group's
+own log is the authority on which shards it serves.
 """
 
 from __future__ import annotations
@@ -93,7 +70,7 @@ class GroupStatus(IntEnum):
     MEMBER = 1
     # The group was removed, but can be added again.
     REMOVED = 2
-    # Another incarnation of the group has permanently replaced this cluster.
+    # A cluster restored from a backup has permanently replaced this one.
     REPLACED = 3
 
 
@@ -107,8 +84,8 @@ class LocalShardState(NamedTuple):
     left_previous_owner_revision: int = 0
     # This group's revision when the shard arrived.
     arrival_revision: int = 0
-    # Whether the group may hold keys of this shard, apart from those of an import in progress. After a move
-    # or an aborted import, ``steps.SweepShard`` must delete them before the next import can start.
+    # Whether the group may hold keys of this shard, apart from those still being copied to it. After a
+    # finished or aborted move, ``steps.SweepShard`` must delete them before the shard can move here again.
     may_have_keys: bool = False
     # The number of the last imported chunk (``moves.make_chunk_number``), or 0 if none.
     last_chunk_number: int = 0
@@ -126,13 +103,29 @@ class LocalShardState(NamedTuple):
 def apply_move_step(
     shard_state: LocalShardState, step: type[steps.MoveStep], epoch: int
 ) -> LocalShardState | None:
-    """Return the shard's state after ``step`` of move ``epoch``, or None if the transition isn't allowed."""
+    """Return the shard's state after ``step`` of move ``epoch``, or None if the transition isn't allowed.
+
+    Each step is a command in the log of the source group or the target group::
+
+        step               applied by   source stage   target stage
+        PrepareShard       target       SERVING        STAGING
+        ImportShardChunk   target       SERVING        STAGING        (once per chunk)
+        FreezeShard        source       FROZEN         STAGING        (then the last chunks are imported)
+        ActivateShard      target       FROZEN         SERVING
+        DropShard          source       NONE           SERVING
+
+    If the target applies ``AbortMove`` before ``ActivateShard``, and only then, ``UnfreezeShard`` returns the
+    source to SERVING. Two groups therefore never serve the same shard.
+
+    Every move has a higher epoch than the previous one, so delayed, duplicated and reordered steps are safe.
+    ``tests/unit/state_machine/test_sharding.py`` tries every order.
+    """
     is_same_move = epoch == shard_state.epoch
     is_newer_move = epoch > shard_state.epoch
     is_serving = shard_state.stage is ShardStage.SERVING
     is_staging = shard_state.stage is ShardStage.STAGING
     is_frozen = shard_state.stage is ShardStage.FROZEN
-    # ``PrepareShard`` and ``AbortMove`` abandon any unfinished import, which leaves its keys behind.
+    # ``PrepareShard`` and ``AbortMove`` abandon any partial copy, which leaves its keys behind.
     has_leftover_keys = shard_state.may_have_keys or shard_state.last_chunk_number > 0
     match step:
         case steps.PrepareShard if is_newer_move and not is_serving:
@@ -156,17 +149,21 @@ def apply_move_step(
 
 
 class GroupMembership(NamedTuple):
-    """The store that a group belongs to, and the group's identity and status in that store."""
+    """A group's identity and status in its sharded store (docs/decisions/48-identity-of-groups.md).
+
+    A group serves no shards until the home cluster has confirmed it as a member.
+    """
 
     name: str
     store_id: str
     group_id: str
-    # The incarnation of the home cluster that the group follows; "" after a restore, until it follows one.
+    # The home cluster's id, which changes when that cluster is restored from a backup. Move steps must carry
+    # this id. It is "" after this group is restored, until the group is given one again.
     home_incarnation: str
     status: GroupStatus
     # Lease ids from this value onward encode their shard, as the id modulo ``SHARDS``.
     first_sharded_lease_id: int = 0
-    # The store's ``restored_revision`` when ``home_incarnation`` was set. A mismatch reveals a later restore.
+    # ``Store.restored_revision`` when ``home_incarnation`` was set. A mismatch reveals a later restore.
     restored_revision: int = 0
     # The revision at which this record last changed. Used to reject steps meant for an earlier state.
     changed_revision: int = 0
@@ -183,7 +180,7 @@ class GroupShardState:
         # Modify only through ``set_shard``, which keeps ``_encoded_shards`` and ``served_shard_flags`` in
         # sync.
         self.local_shards = list(local_shards)
-        self._encoded_shards = [msgpack.packb(local_shard) for local_shard in local_shards]
+        self._encoded_shards = [msgpack.packb(shard_state) for shard_state in local_shards]
         self.set_membership(membership)
 
     def set_membership(self, membership: GroupMembership) -> None:
@@ -192,17 +189,17 @@ class GroupShardState:
         self.first_sharded_lease_id = membership.first_sharded_lease_id
         self.is_member = membership.status is GroupStatus.MEMBER
         self.served_shard_flags = bytes(
-            self.is_member and local_shard.stage is ShardStage.SERVING for local_shard in self.local_shards
+            self.is_member and shard_state.stage is ShardStage.SERVING for shard_state in self.local_shards
         )
 
     def accepts_steps_from(self, home_incarnation: str) -> bool:
-        """Return whether this incarnation of the home cluster may move this group's shards."""
+        """Return whether the home cluster with this id may move this group's shards."""
         return self.is_member and self.membership.home_incarnation == home_incarnation
 
-    def set_shard(self, shard: int, local_shard: LocalShardState) -> None:
-        self.local_shards[shard] = local_shard
-        self._encoded_shards[shard] = msgpack.packb(local_shard)
-        is_serving = self.is_member and local_shard.stage is ShardStage.SERVING
+    def set_shard(self, shard: int, shard_state: LocalShardState) -> None:
+        self.local_shards[shard] = shard_state
+        self._encoded_shards[shard] = msgpack.packb(shard_state)
+        is_serving = self.is_member and shard_state.stage is ShardStage.SERVING
         self.served_shard_flags = (
             self.served_shard_flags[:shard] + bytes([is_serving]) + self.served_shard_flags[shard + 1 :]
         )
@@ -216,8 +213,8 @@ class GroupShardState:
     def decode(data: bytes, restored_revision: int) -> GroupShardState:
         """Decode the output of ``encode``.
 
-        If ``restored_revision`` differs from the encoded value, the store has been restored in the meantime,
-        so the group must wait to be confirmed again.
+        If ``restored_revision`` differs from the encoded value, the group has since been restored from a
+        backup, and must wait to be confirmed again.
         """
         unpacker = msgpack.Unpacker()
         unpacker.feed(data)
@@ -247,10 +244,10 @@ class GroupShardState:
         then checked as a whole, because otherwise the rejection of one of its commands would be stored, and
         replayed to every retry.
         """
-        # Fast path for the most common command. A key with a leading NUL may be internal, so it is excluded.
+        # Fast path for the most common command.
         if type(command) is Put and not command.lease:
-            key = command.key
-            if key[:1] != b"\0" and self.served_shard_flags[shard_of_key(key)]:
+            may_be_reserved = command.key[:1] == b"\0"
+            if not may_be_reserved and self.served_shard_flags[shard_of_key(command.key)]:
                 return None
         match command:
             case BatchCommand() if not has_idempotency_key:
@@ -325,10 +322,10 @@ class GroupShardState:
         100, and arrived here at revision 500. Then 100 becomes 500, and 600 is already local. The result for
         99 is None, because it predates the move.
         """
-        local_shard = self.local_shards[shard]
-        if revision < local_shard.left_previous_owner_revision:
+        shard_state = self.local_shards[shard]
+        if revision < shard_state.left_previous_owner_revision:
             return None
-        return max(revision, local_shard.arrival_revision)
+        return max(revision, shard_state.arrival_revision)
 
     def format_not_served_reason(self, shard: int) -> str:
         """Return a message that explains why this group doesn't serve ``shard``."""
@@ -338,24 +335,22 @@ class GroupShardState:
 
     def format_non_member_reason(self) -> str:
         """Return a message that explains why this group isn't a member, and what to do about it."""
-        match self.membership.status:
-            case GroupStatus.REMOVED:
-                return f"group {self.group_name} was removed from the store. Use the nodes of another group"
-            case GroupStatus.REPLACED:
-                return (
-                    f"this cluster was group {self.group_name}, and a restored one has replaced it. Use the "
-                    "nodes of that one, and stop these"
-                )
-            case _ if self.membership.home_incarnation:
-                return (
-                    f"group {self.group_name} waits for the home cluster to confirm it. All "
-                    "groups must be running"
-                )
-            case _:
-                return (
-                    f"group {self.group_name} was restored, and serves nothing until you run raftkv shards "
-                    "confirm at the home cluster"
-                )
+        if self.membership.status == GroupStatus.REMOVED:
+            return f"group {self.group_name} was removed from the store. Use the nodes of another group"
+        if self.membership.status == GroupStatus.REPLACED:
+            return (
+                f"this cluster was group {self.group_name}, and a restored one has replaced it. Use the "
+                "nodes of that one, and stop these"
+            )
+        if self.membership.home_incarnation:
+            return (
+                f"group {self.group_name} waits for the home cluster to confirm it. All "
+                "groups must be running"
+            )
+        return (
+            f"group {self.group_name} was restored, and serves nothing until you run raftkv shards "
+            "confirm at the home cluster"
+        )
 
 
 class CrossShardError(Exception):
@@ -390,13 +385,13 @@ def shard_of_range(start: bytes, end: bytes | None) -> int | None:
     """
     # Locks, elections and services are stored under reserved keys, but sharded by their names. Convert a
     # range of such keys to a range of names.
-    ordinary_range = to_ordinary_key_range(start, end)
-    if ordinary_range is None:
+    routing_range = to_ordinary_key_range(start, end)
+    if routing_range is None:
         if _is_internal_range(start, end):
             return None
         raise _make_cross_shard_range_error(start)
 
-    start, end = ordinary_range
+    start, end = routing_range
     is_single_key = end == start + b"\0"
     if is_single_key:
         # A client key with a leading NUL is stored in escaped form, so unescape it before hashing.
@@ -416,9 +411,9 @@ def shard_of_range(start: bytes, end: bytes | None) -> int | None:
 
 
 def _is_internal_range(start: bytes, end: bytes | None) -> bool:
-    """Return whether a range that maps to no ordinary keys is internal data, which belongs to no shard."""
+    """Return whether a range that starts at a reserved key belongs to no shard, unlike a lock's keys."""
     is_single_key = end == start + b"\0"
     # Reserved keys begin with NUL, and sort below ``FIRST_KEY``.
-    starts_at_internal_key = start[:1] == b"\0" and not start.startswith((LOCK, ELECTION, SERVICE))
-    ends_before_ordinary_keys = end is not None and end <= FIRST_KEY
-    return is_single_key or (starts_at_internal_key and ends_before_ordinary_keys)
+    starts_at_unsharded_key = start[:1] == b"\0" and not start.startswith((LOCK, ELECTION, SERVICE))
+    ends_before_client_keys = end is not None and end <= FIRST_KEY
+    return is_single_key or (starts_at_unsharded_key and ends_before_client_keys)

@@ -1,26 +1,8 @@
 """Export and restore of the state machine as a stream of snapshot chunks (docs/internals/snapshots.md).
 
-A snapshot consists of sections. Every chunk is a flat msgpack array with records of one section, back to
-back. For example, a chunk with two keys is ``[b"a", row_a, b"b", row_b]``. A *row* is a key's value and
-metadata, packed into bytes (``state_machine/store/row.py``). The sections and their records are, in order:
-
-- Header: ``StateHeader``, followed by the clock and bounds of the history (``Timeline.export_values``).
-- etcd API state: ``EtcdState.export_values``. If that is empty, the section is omitted, and the format
-  version is 3 instead of 4.
-- Node sessions, which detect duplicate log entries: ``node, incarnation, low_watermark, applied_seqs`` (see
-  ``AppliedBatches``). One chunk per session, sorted by ``node``. ``applied_seqs`` holds sorted, 8-byte
-  little-endian numbers.
-- Leases, sorted by id: ``id, ttl_ms, expires_at_ms, origin``. ``origin`` says how the lease was created, and
-  by which user.
-- User-supplied idempotency keys, oldest first: ``idempotency_key, time_ms, fingerprint, result``.
-- Client sessions, which detect retried writes by their sequence numbers, least recently used first:
-  ``client, used_ms, low_watermark, results``. ``results`` is an encoded msgpack array of the records
-  ``seq, time_ms, fingerprint, result``.
-- History, oldest first: ``revision, key, new_row, old_row``, after a start time (see
-  ``_split_history_into_chunks``).
-- Keys, sorted: ``key, row``, with at most ``store_snapshot.MAX_CHUNK_ROWS`` records per chunk.
-
-All sections but the keys are called *metadata*.
+A snapshot consists of a header, several sections of metadata, and finally the keys. Every chunk is a flat
+msgpack array with records of one section. For example, a chunk with two keys is
+``[b"a", row_a, b"b", row_b]``, where a row is a key's packed value and attributes (``store/row.py``).
 
 Chunks must be restored exactly as they were exported. The storage layer detects corruption with checksums.
 The validation here checks the records' types, order, counts and references, and limits the memory that a
@@ -61,13 +43,25 @@ VERSION = 4
 # Written instead of ``VERSION`` if there is no etcd API state.
 VERSION_WITHOUT_ETCD = 3
 
-# Section names appear in error messages.
+# The sections in snapshot order, each with the layout of its records. The names appear in error messages.
+
+# ``StateHeader``, followed by ``Timeline.export_values``.
+_HEADER_SECTION = "header"
+# ``EtcdState.export_values``. Omitted if empty.
 _ETCD_SECTION = "etcd API records"
+# (node, incarnation, low_watermark, applied_seqs), one per chunk, sorted by node. ``AppliedBatches`` uses
+# these to detect duplicate log entries. ``applied_seqs`` holds sorted, 8-byte little-endian numbers.
 _NODE_SESSIONS_SECTION = "sessions"
+# (id, ttl_ms, expires_at_ms, origin), sorted by id. ``origin`` says how and by whom the lease was created.
 _LEASES_SECTION = "leases"
+# (idempotency_key, time_ms, fingerprint, result), oldest first. Only for user-supplied idempotency keys.
 _IDEMPOTENCY_KEYS_SECTION = "idempotency_keys"
+# (client, used_ms, low_watermark, results), least recently used first. These detect retried writes by their
+# sequence numbers. ``results`` is an encoded msgpack array of (seq, time_ms, fingerprint, result) records.
 _CLIENT_SESSIONS_SECTION = "clients"
+# (revision, key, new_row, old_row), oldest first, after a start time. See ``_split_history_into_chunks``.
 _HISTORY_SECTION = "changes"
+# (key, row), sorted, at most ``MAX_CHUNK_ROWS`` per chunk.
 _KEYS_SECTION = "keys"
 
 # In the metadata sections, a chunk is complete once it reaches either of these limits.
@@ -138,7 +132,7 @@ class StateExporter(Iterator[bytes]):
         self.key_count = self._store_snapshot.key_count
         node_session_chunks = machine.applied_batches.export_rows()
         etcd_values = machine.etcd.export_values()
-        header_fields, other_chunks = _export_metadata(machine, machine.store.history)
+        header_fields, table_and_history_chunks = _export_metadata(machine, machine.store.history)
         version = VERSION if etcd_values else VERSION_WITHOUT_ETCD
         header = list(
             StateHeader(version, self.revision, self.key_count, len(node_session_chunks), **header_fields)
@@ -146,7 +140,7 @@ class StateExporter(Iterator[bytes]):
         header += machine.timeline.export_values()
         etcd_chunks = [etcd_values] if etcd_values else []
         self._metadata_chunks: Iterator[list[Any]] = chain(
-            [header], etcd_chunks, node_session_chunks, other_chunks
+            [header], etcd_chunks, node_session_chunks, table_and_history_chunks
         )
         self._is_closed = False
 
@@ -180,7 +174,7 @@ def _export_metadata(
     leases = machine.leases.iter_snapshot()
     idempotency_keys = machine.idempotency_keys.export_results()
     history_blocks = history.export_blocks()
-    clients = machine.numbered_keys.export_sessions()
+    client_sessions = machine.numbered_keys.export_sessions()
     header_fields = {
         "feature_level": machine.feature_level,
         "time_ms": machine.time_ms,
@@ -191,16 +185,16 @@ def _export_metadata(
         "idempotency_key_count": len(idempotency_keys),
         "change_count": len(history),
         "restored_revision": machine.store.restored_revision,
-        "client_count": len(clients),
+        "client_count": len(client_sessions),
     }
     lease_records = (
         (lease_id, lease.ttl_ms, lease.expires_at_ms, lease.packed_origin) for lease_id, lease in leases
     )
-    result_records = ((key, *stored_result) for key, stored_result in idempotency_keys)
-    client_records = map(pack_client_session, clients)
+    idempotency_records = ((key, *stored_result) for key, stored_result in idempotency_keys)
+    client_records = map(pack_client_session, client_sessions)
     return header_fields, chain(
         _split_records_into_chunks(lease_records),
-        _split_records_into_chunks(result_records),
+        _split_records_into_chunks(idempotency_records),
         _split_records_into_chunks(client_records),
         _split_history_into_chunks(history_blocks),
     )
@@ -266,22 +260,24 @@ class StateRestorer(Generic[Machine]):
         self._expected_counts: dict[str, int] = {}
         # Records still to be read, per section.
         self._remaining_counts: dict[str, int] = {}
-        # The method that loads the next chunk, or None once the restore has failed or finished.
-        self._next_loader: Callable[[bytes], None] | None = self._load_header
+        # The section that the next chunk belongs to, or None once the restore has failed or finished.
+        self._next_section: str | None = _HEADER_SECTION
 
     def feed(self, chunk: bytes) -> None:
         """Consume the next chunk, ignoring empty chunks. The cost depends only on the chunk's size."""
         if not chunk:
             return
-        loader = self._pop_next_loader()
-        loader(chunk)
+        load_chunk = self._loader_for_section(self._require_next_section())
+        self._next_section = None  # Stays None if loading fails.
+        load_chunk(chunk)
         incomplete_sections = (section for section, count in self._remaining_counts.items() if count)
         # Once all sections are complete, the loader for keys rejects any surplus chunk.
-        self._next_loader = self._loader_for_section(next(incomplete_sections, _KEYS_SECTION))
+        self._next_section = next(incomplete_sections, _KEYS_SECTION)
 
     def finish(self) -> Machine:
         """Install the state, which is fast, and return the machine. No chunks can be fed afterward."""
-        is_before_header = self._pop_next_loader() == self._load_header
+        is_before_header = self._require_next_section() == _HEADER_SECTION
+        self._next_section = None
         if is_before_header:
             raise ValueError("no chunk was fed")
         for section, expected in self._expected_counts.items():
@@ -291,16 +287,14 @@ class StateRestorer(Generic[Machine]):
         self._latest_history_rows.clear()
         return self._install(self._state)
 
-    def _pop_next_loader(self) -> Callable[[bytes], None]:
-        """Return the next loader and clear it, so that the restore can't continue if the loader fails."""
-        loader = self._next_loader
-        if loader is None:
+    def _require_next_section(self) -> str:
+        if self._next_section is None:
             raise ValueError("an earlier chunk was invalid, or the restore is finished")
-        self._next_loader = None
-        return loader
+        return self._next_section
 
     def _loader_for_section(self, section: str) -> Callable[[bytes], None]:
         return {
+            _HEADER_SECTION: self._load_header,
             _ETCD_SECTION: self._load_etcd_state,
             _NODE_SESSIONS_SECTION: self._load_node_session,
             _LEASES_SECTION: self._load_leases,
@@ -362,8 +356,8 @@ class StateRestorer(Generic[Machine]):
 
     def _load_leases(self, chunk: bytes) -> None:
         leases = self._state.leases
-        for lease_id, ttl_ms, expires_ms, origin in self._decode_and_count_records(chunk, _LEASES_SECTION):
-            if not all(type(value) is int for value in (lease_id, ttl_ms, expires_ms)):
+        for lease_id, ttl_ms, expires_at_ms, origin in self._decode_and_count_records(chunk, _LEASES_SECTION):
+            if not all(type(value) is int for value in (lease_id, ttl_ms, expires_at_ms)):
                 raise ValueError("a lease record has a field of the wrong type")
             # Ids from ``next_id`` onward can't be in use yet. The exception is ids above ``MAX_CHOSEN_ID``,
             # the limit for REST clients: etcd clients can choose those without advancing ``next_id``.
@@ -372,11 +366,11 @@ class StateRestorer(Generic[Machine]):
             # A lease whose countdown is paused has a sentinel expiry time in the far future.
             # ``PAUSED_WITHOUT_SHARD_MS`` is the largest such value.
             has_valid_times = (
-                0 < ttl_ms < MAX_TIME_MS and -MAX_TIME_MS < expires_ms <= PAUSED_WITHOUT_SHARD_MS
+                0 < ttl_ms < MAX_TIME_MS and -MAX_TIME_MS < expires_at_ms <= PAUSED_WITHOUT_SHARD_MS
             )
             if not has_valid_id or not has_valid_times or leases.get(lease_id) is not None:
                 raise ValueError("a lease has an invalid or duplicate id, or invalid times")
-            leases.add(lease_id, Lease.from_packed_fields(ttl_ms, expires_ms, origin))
+            leases.add(lease_id, Lease.from_packed_fields(ttl_ms, expires_at_ms, origin))
 
     def _load_idempotency_keys(self, chunk: bytes) -> None:
         table = self._state.idempotency_keys
@@ -475,11 +469,11 @@ class StateRestorer(Generic[Machine]):
         self._deduct_from_remaining_count(values, _METADATA_RECORD_VALUES, section)
         return _group_into_records(values, _METADATA_RECORD_VALUES)
 
-    def _deduct_from_remaining_count(self, values: list[Any], width: int, section: str) -> None:
+    def _deduct_from_remaining_count(self, values: list[Any], values_per_record: int, section: str) -> None:
         """Deduct a chunk's records from the section's remaining count. Raises ``ValueError`` if invalid."""
-        if not values or len(values) % width:
+        if not values or len(values) % values_per_record:
             raise ValueError("a chunk has no records, or an incomplete record")
-        self._remaining_counts[section] -= len(values) // width
+        self._remaining_counts[section] -= len(values) // values_per_record
         if self._remaining_counts[section] < 0:
             raise ValueError(f"more than {self._expected_counts[section]} {section}")
 
@@ -498,7 +492,7 @@ class SnapshotChecker(StateRestorer[None]):
         self._custom_decoder: CustomChunkDecoder | None = None
 
     def feed(self, chunk: bytes) -> None:
-        is_before_header = self._next_loader == self._load_header
+        is_before_header = self._next_section == _HEADER_SECTION
         if self._custom_decoder is None and is_before_header and is_custom_chunk(chunk):
             self._custom_decoder = CustomChunkDecoder()
         if chunk and self._custom_decoder is not None and not self._custom_decoder.is_complete:
@@ -563,7 +557,6 @@ def unpack_chunk(chunk: bytes, max_values: int) -> list[Any]:
     return values
 
 
-def _group_into_records(values: list[Any], width: int) -> Iterator[tuple[Any, ...]]:
-    """Group consecutive ``values`` into tuples of length ``width``."""
-    columns = [values[field_index::width] for field_index in range(width)]
+def _group_into_records(values: list[Any], values_per_record: int) -> Iterator[tuple[Any, ...]]:
+    columns = [values[field_index::values_per_record] for field_index in range(values_per_record)]
     return zip(*columns, strict=True)

@@ -12,11 +12,6 @@ corrected 20 minutes later::
     10:20       10:20       11:20          <- rewind by one hour
     10:30       10:30       11:30
 
-To detect such jumps, the timeline compares two clocks that log entries carry: a wall-clock timestamp
-(``archive/clock.py``), and the *cluster time*, a monotonic clock that runs while the cluster has a leader.
-Between two entries, both are expected to advance equally. Timestamps that keep lagging behind the expected
-time indicate a rewind.
-
 The timeline is replicated state, so all members agree on it, no matter how much history each of them retains
 (docs/decisions/82-history-and-undo.md).
 """
@@ -58,9 +53,9 @@ class HistoryTimeRange(NamedTuple):
 
 @dataclass(slots=True)
 class Timeline:
-    """The replicated clock and bounds of the history.
+    """The replicated clock and bounds of the history. Times are history times unless named otherwise.
 
-    Times are history times, unless their names say otherwise.
+    Snapshots store the fields by position, so keep their order, with ``rewinds`` last.
     """
 
     # Changes up to this revision aren't part of the history.
@@ -86,14 +81,15 @@ class Timeline:
 
     # -- updates from the log ------------------------------------------------------------------------------
 
-    def advance(self, timestamp_ms: int, cluster_time_ms: int) -> None:
-        """Advance the history time for the next log entry, and detect clock jumps.
+    def advance(self, wall_ms: int, cluster_time_ms: int) -> None:
+        """Advance the history time for a log entry with the timestamp ``wall_ms`` (0 if it has none).
 
-        ``timestamp_ms`` is the entry's wall time, or 0 if it has none.
+        The wall time (``archive/clock.py``) should advance as much as the cluster time, a monotonic clock
+        that runs while there is a leader. If it keeps lagging behind, a rewind is recorded.
         """
-        if not timestamp_ms:
+        if not wall_ms:
             return
-        history_ms = timestamp_ms + self._total_rewind_ms
+        history_ms = wall_ms + self._total_rewind_ms
         expected_ms = self._expected_history_ms(cluster_time_ms)
         if history_ms >= expected_ms - SKEW_TOLERANCE_MS:
             # The timestamp is on time or ahead, so trust it.
@@ -203,11 +199,8 @@ class Timeline:
     ) -> HistoryTimeRange:
         """Return the range of history times that the wall time ``wall_ms`` may refer to.
 
-        ``is_age`` means that the user gave a relative time, such as "5 minutes ago", which was subtracted
-        from ``wall_now_ms`` to get ``wall_ms``.
-
-        After the rewind in the module's example, "10:30" gives exactly 11:30. But "11:10" gives 11:10 to
-        12:10, because the clocks show 11:10 twice.
+        After a rewind, the clocks show some times twice, so there may be more than one answer. Set ``is_age``
+        if ``wall_ms`` was computed from a relative time, such as "5 minutes ago".
         """
         rewinds = self.rewinds
         if behind_ms := self.unrecorded_rewind_ms(wall_now_ms, cluster_time_ms):
@@ -233,10 +226,7 @@ class Timeline:
 
     @staticmethod
     def from_values(values: Sequence[int]) -> Timeline:
-        """Rebuild a timeline from the output of ``export_values``, as stored in a snapshot's first chunk.
-
-        Raises ValueError if the values are invalid.
-        """
+        """Rebuild a timeline from the output of ``export_values``. Raises ValueError if it is invalid."""
         scalar_count = len(fields(Timeline)) - 1
         rewind_width = len(ClockRewind._fields)
         if not values:
@@ -253,32 +243,28 @@ class Timeline:
 
 
 def _earliest_history_time_ms(latest_ms: int, rewinds: Sequence[ClockRewind], *, is_age: bool) -> int:
-    """Return the lower bound for ``Timeline.resolve_wall_time``, given the upper bound ``latest_ms``.
-
-    The upper bound is the requested wall time plus all rewinds. This subtracts each rewind that may not apply
-    to the time that the user means.
-    """
-    may_not_apply = _is_age_ambiguous if is_age else _is_absolute_time_ambiguous
+    """Subtract from ``latest_ms``, which includes all rewinds, each rewind that may not apply to it."""
+    is_ambiguous = _is_age_ambiguous if is_age else _is_absolute_time_ambiguous
     earliest_ms = latest_ms
     for rewind in reversed(rewinds):
-        if may_not_apply(earliest_ms, rewind):
+        if is_ambiguous(earliest_ms, rewind):
             earliest_ms -= rewind.amount_ms
     return max(_START_OF_TIME_MS, earliest_ms)
 
 
 def _is_age_ambiguous(history_ms: int, rewind: ClockRewind) -> bool:
-    """Return whether an age reaches back across the forward jump that preceded ``rewind``.
+    """Return whether a relative time reaches back across the forward jump that preceded ``rewind``.
 
-    At 10:30 in the module's example, "20 minutes ago" is exactly history time 11:10. But "40 minutes ago" is
-    09:50 if the jump was a clock error, and 10:50 if that hour really passed without a leader.
+    The skipped time counts towards "40 minutes ago" if it really passed, without a leader, but not if the
+    jump was a clock error. The timeline can't tell which it was.
     """
     return history_ms < rewind.forward_jump_at_ms
 
 
 def _is_absolute_time_ambiguous(history_ms: int, rewind: ClockRewind) -> bool:
     """Return whether a wall time has a second meaning besides ``history_ms``, which includes ``rewind``."""
-    # In the module's example, "10:10" is history time 11:10 if the clocks were already ahead, or else 10:10.
+    # Before the rewind, it is unknown whether the clocks were already ahead.
     precedes_rewind = history_ms < rewind.at_ms
-    # "11:10" is history time 12:10, or 11:10 if the user read it from the clocks while they were ahead.
+    # The user may have read the time from the clocks while they were ahead.
     was_shown_before_rewind = rewind.forward_jump_at_ms <= history_ms - rewind.amount_ms < rewind.at_ms
     return precedes_rewind or was_shown_before_rewind

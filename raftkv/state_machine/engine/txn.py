@@ -1,15 +1,10 @@
 """Transaction execution: a transaction's operations take effect atomically, at one revision.
 
 Writes are buffered in an overlay, and reach the store only in ``commit``, so a failed transaction leaves no
-trace. Each operation sees the effects of the previous operations. Several writes to the same key result in a
-single change.
+trace. Each operation sees the effects of the previous ones. Several writes to a key result in one change.
 
-A *row* is a key's value and metadata, packed into bytes, and an ``Item`` is a decoded row. A lease id of 0
-means no lease.
-
-Methods that return ``Sliced`` are generators that yield every few milliseconds, to keep the node responsive.
-Their work is charged to the command's *work budget*, in units called *steps*, which is also the unit of the
-``*_COST`` constants (``state_machine/commands/cost.py``). The budget also limits the bytes that are returned.
+To keep the node responsive, long operations are generators (``Sliced``) that yield every few milliseconds,
+and a ``WorkBudget`` limits the steps that a command takes and the bytes that it returns.
 
 Error messages can be stored for retries. That makes them replicated state, so they must not be reworded.
 """
@@ -109,10 +104,10 @@ def make_malformed_error(reason: str) -> TxnFailed:
     return TxnFailed(MalformedResult(reason))
 
 
-def make_no_such_lease_result(lease: int, revision: int) -> RejectedResult:
+def make_no_such_lease_result(lease_id: int, revision: int) -> RejectedResult:
     return RejectedResult(
         RejectionCode.NO_SUCH_LEASE,
-        f"there is no lease {lease}; it may have expired or been revoked",
+        f"there is no lease {lease_id}; it may have expired or been revoked",
         revision,
     )
 
@@ -164,10 +159,10 @@ class TxnExecutor:
         """
         store = self._store
         store.import_rows(
-            (key, _repack_as_new_row(row, store.revision) if row else row)
+            (key, None if row is None else _repack_as_new_row(row, store.revision))
             for key, row in self._overlay.rows.items()
         )
-        if self._overlay:
+        if self._overlay.rows:
             store.unversioned_change_count += 1
 
     def roll_back(self) -> None:
@@ -182,14 +177,14 @@ class TxnExecutor:
         key_count_deltas = dict.fromkeys(self._attached_leases, 0)
         for key, new_row in self._overlay.rows.items():
             old_row = self._store.get_row(key)
-            if old_row is not None and (old_lease := unpack_lease_id(old_row)) in key_count_deltas:
-                key_count_deltas[old_lease] -= 1
-            if new_row is not None and (new_lease := unpack_lease_id(new_row)) in key_count_deltas:
-                key_count_deltas[new_lease] += 1
+            if old_row is not None and (old_lease_id := unpack_lease_id(old_row)) in key_count_deltas:
+                key_count_deltas[old_lease_id] -= 1
+            if new_row is not None and (new_lease_id := unpack_lease_id(new_row)) in key_count_deltas:
+                key_count_deltas[new_lease_id] += 1
             yield from self._budget.maybe_yield(ROW_VISIT_COST)
         if any(
-            delta > 0 and self._store.count_leased_keys(lease) + delta > max_keys
-            for lease, delta in key_count_deltas.items()
+            delta > 0 and self._store.count_leased_keys(lease_id) + delta > max_keys
+            for lease_id, delta in key_count_deltas.items()
         ):
             detail = f"not written: a lease can have {max_keys} keys. Use another lease"
             raise TxnFailed(self._build_rejection(RejectionCode.TOO_COSTLY, detail))
@@ -248,7 +243,10 @@ class TxnExecutor:
     def _buffer_put(
         self, key: bytes, value: bytes, content_type: str | None, lease: int, sub_revision: int = 0
     ) -> PutResult:
-        """Buffer a put. ``sub_revision`` is its position in the transaction, and is only set for etcd."""
+        """Buffer a put. A lease id of 0 means no lease.
+
+        Only the etcd API sets ``sub_revision``, the put's position in its transaction.
+        """
         old_row = self._overlay.get_row(key)
         revision = self._store.revision + 1
         create_revision, version = _next_create_revision_and_version(old_row, revision)
@@ -295,10 +293,9 @@ class TxnExecutor:
     # -- claims, which assign a queue's jobs to workers (see ``Claim`` for an example) ---------------------
 
     def _claim_or_register_waiter(self, claim: Claim) -> Sliced[ClaimResult]:
-        """Claim the first unclaimed key in a range, such as the next job in a queue, for ``claim.lease``.
+        """Claim the first unclaimed key (job) in the range for the worker that owns ``claim.lease``.
 
-        A key is claimed while its marker key, ``key + CLAIM_SUFFIX``, exists. If no key is available and
-        ``claim.waiter`` is set, register the lease as a *waiter*, to which a key can be assigned later.
+        If there is none and ``claim.waiter`` is set, record that the worker is waiting for one.
         """
         self._require_and_track_lease(claim.lease)
         unclaimed = yield from self._find_unclaimed_key(claim)
@@ -313,10 +310,9 @@ class TxnExecutor:
         return ClaimResult((key, self._write_claim(key, item, claim.lease)), self.revision)
 
     def _claim_for_first_waiter(self, claim: Claim) -> Sliced[ClaimResult]:
-        """Claim the first unclaimed key on behalf of the first waiter.
+        """Claim the first unclaimed key (job) for the first waiting worker, and write a receipt to notify it.
 
-        The waiter is notified by a *receipt* key, which contains ``<key length>:<key><value>``. For the key
-        ``q/1`` with the value ``hello``, that is ``3:q/1hello``. A receipt that would be too large is empty.
+        The receipt is ``<key length>:<key><value>``, such as ``3:q/1hello``, or empty if that is too large.
         """
         waiters = yield from self._read_first_rows(
             self._charge_and_iter_pages(claim.waiter_prefix, prefix_end(claim.waiter_prefix)), limit=1
@@ -324,8 +320,8 @@ class TxnExecutor:
         if not waiters:
             return ClaimResult(None, self.revision)
         waiter_key, waiter_row = waiters.popitem()
-        waiter_lease = unpack_lease_id(waiter_row)
-        if not waiter_lease:
+        waiter_lease_id = unpack_lease_id(waiter_row)
+        if not waiter_lease_id:
             return ClaimResult(None, self.revision)
         unclaimed = yield from self._find_unclaimed_key(claim)
         if unclaimed is None:
@@ -335,18 +331,18 @@ class TxnExecutor:
         # through many dead waiters, and its claim count would suggest that the job had crashed them.
         if item.version >= _MIN_CLAIMED_VERSION:
             return ClaimResult(None, self.revision)
-        self._require_and_track_lease(waiter_lease)
+        self._require_and_track_lease(waiter_lease_id)
         self._overlay.remove([waiter_key])
-        item = self._write_claim(key, item, waiter_lease)
+        item = self._write_claim(key, item, waiter_lease_id)
         fits_in_receipt = len(key) + len(item.value) <= MAX_RECEIPT_BYTES
         receipt = b"%d:%b%b" % (len(key), key, item.value) if fits_in_receipt else b""
         self._budget.spend(CHANGE_COST + write_cost(receipt))
-        receipt_key = b"%b%d" % (claim.receipt_prefix, waiter_lease)
-        self._buffer_put(receipt_key, receipt, content_type=None, lease=waiter_lease)
+        receipt_key = b"%b%d" % (claim.receipt_prefix, waiter_lease_id)
+        self._buffer_put(receipt_key, receipt, content_type=None, lease=waiter_lease_id)
         return ClaimResult((key, without_value(item)), self.revision)
 
     def _find_unclaimed_key(self, claim: Claim) -> Sliced[tuple[bytes, Item] | None]:
-        """Return the first claimable key and its item. Its marker key must be within the range, too."""
+        """Return the first key without a claim marker, and its item. The marker must fit in the range."""
         for page in self._charge_and_iter_pages(claim.start, claim.end):
             for key, row in page:
                 self._budget.spend(_COST_PER_READ_ROW)
@@ -361,11 +357,11 @@ class TxnExecutor:
             yield from self._budget.maybe_yield(uncharged_steps=SCAN_PAGE_ROWS)
         return None
 
-    def _write_claim(self, key: bytes, item: Item, lease: int) -> Item:
+    def _write_claim(self, key: bytes, item: Item, lease_id: int) -> Item:
         """Write the marker key for ``key``, rewrite ``key`` to raise its version, and return its new item."""
         self._deduct_from_byte_budget(len(key) + len(item.value))
         self._budget.spend(write_cost(item.value))
-        self._buffer_put(key + CLAIM_SUFFIX, b"", content_type=None, lease=lease)
+        self._buffer_put(key + CLAIM_SUFFIX, b"", content_type=None, lease=lease_id)
         revision = self._store.revision + 1
         create_revision, version = _next_create_revision_and_version(self._overlay.get_row(key), revision)
         # A key that this transaction created would otherwise stay at version 1.
@@ -419,10 +415,10 @@ class TxnExecutor:
         # Read one extra row, to learn whether the range has more.
         rows = yield from self._read_first_rows(pages, max_rows + 1)
         has_more = len(rows) > max_rows
+        if has_more and is_limited_by_budget:
+            raise budget.exhaust_and_make_error()
         if has_more:
             rows.popitem()
-            if is_limited_by_budget:
-                raise budget.exhaust_and_make_error()
 
         # ``affordable_rows`` assumed the minimum cost per row. Halve the deletion until its real cost fits.
         while has_limit and len(rows) > 1 and deletion_cost(rows) > budget.remaining_steps:

@@ -1,16 +1,7 @@
-"""The record stored for an idempotency key: the request's fingerprint (hash), its shards, and its result.
+"""The record stored for an idempotency key, so that a retried request gets its original result.
 
-In a sharded store, shards move between *groups* (Raft clusters), and a result must move with its shard. The
-field ``fingerprint_and_shards`` therefore holds the 16-byte fingerprint, followed by a *shard suffix*::
-
-    suffix     meaning
-    0 bytes    The result predates sharding, or belongs to no shard.
-    1 byte     The number of the result's shard.
-    32 bytes   A bitmask of the shards in which a batch has been applied (see ``_ShardedBatchResult``).
-
-A *batch* is a request with many independent operations. It is applied shard by shard. Every shard uses the
-key and fingerprint of the whole batch, because any shard may move before a retry
-(docs/decisions/38-requests-between-groups.md).
+In a sharded store, the record also lists the request's shards, because it must follow them when they move to
+another Raft group.
 """
 
 from __future__ import annotations
@@ -44,6 +35,11 @@ class StoredResult(NamedTuple):
 
     # The time at which the command was applied, on the cluster's replicated clock.
     time_ms: int
+    # The request's 16-byte hash, followed by a suffix whose length determines its meaning:
+    #
+    # - 0 bytes: the result predates sharding, or belongs to no shard.
+    # - 1 byte: the shard of a single command.
+    # - 32 bytes: a bitmask of the shards in which a batch has been applied (``_ShardedBatchResult``).
     fingerprint_and_shards: bytes
     result: bytes
 
@@ -59,10 +55,9 @@ class StoredResult(NamedTuple):
         # This round trip replaces the operations' results by None if they are too large to store.
         retry_result = unpack_result(pack_for_retry(result, result.revision))
         assert isinstance(retry_result, BatchResult)
-        results = None if retry_result.results is None else [pack_result(retry_result.results)]
-        return _ShardedBatchResult(1 << shard, result.revision, results).to_stored_result(
-            time_ms, fingerprint
-        )
+        shard_results = None if retry_result.results is None else [pack_result(retry_result.results)]
+        batch = _ShardedBatchResult(1 << shard, result.revision, shard_results)
+        return batch.to_stored_result(time_ms, fingerprint)
 
     @property
     def size_bytes(self) -> int:
@@ -81,7 +76,8 @@ class StoredResult(NamedTuple):
         """
         suffix = self.fingerprint_and_shards[FINGERPRINT_BYTES:]
         if len(suffix) == 1:
-            return suffix[0] if suffix[0] in shards else None
+            command_shard = suffix[0]
+            return command_shard if command_shard in shards else None
         shard_mask = int.from_bytes(suffix) if suffix else _ALL_SHARDS_MASK
         return next((shard for shard in shards if shard_mask & (1 << shard)), None)
 
@@ -91,19 +87,13 @@ class StoredResult(NamedTuple):
         Returns None if the batch hasn't been applied in that shard yet. Returns a ``BatchResult`` whose
         ``results`` is None if it has been applied, but the individual results aren't available.
         """
-        if not self._is_sharded_batch:
-            result = unpack_result(self.result)
-            # A batch result without a shard mask covers all shards, and can't be split by shard.
-            if batch_shard is not None and isinstance(result, BatchResult):
-                return BatchResult(None, result.revision)
-            return result
-        batch = _ShardedBatchResult.from_stored_result(self)
-        if batch_shard is not None and not batch.covers_shard(batch_shard):
-            return None
-        if batch_shard is None or batch.shard_results is None:
-            return BatchResult(None, batch.revision)
-        encoded_results = batch.shard_results[batch.result_index(batch_shard)]
-        return BatchResult(unpack_results(encoded_results), batch.revision)
+        if self._is_sharded_batch:
+            return _ShardedBatchResult.from_stored_result(self).decode_shard_result(batch_shard)
+        result = unpack_result(self.result)
+        # A batch result without a shard mask covers all shards, and can't be split by shard.
+        if batch_shard is not None and isinstance(result, BatchResult):
+            return BatchResult(results=None, revision=result.revision)
+        return result
 
     def merge(self, other: StoredResult) -> StoredResult:
         """Combine two partial results of the same batch, adding the shards that only ``other`` covers.
@@ -133,13 +123,13 @@ class StoredResult(NamedTuple):
 
 
 class _ShardedBatchResult(NamedTuple):
-    """The decoded ``StoredResult`` of a batch in a sharded store.
+    """The decoded ``StoredResult`` of a batch of independent operations, which is applied shard by shard.
 
-    For example, a batch that has been applied in shards 1 and 4 has the mask ``0b10010``.
-    ``shard_results[0]`` then belongs to shard 1, and ``shard_results[1]`` to shard 4.
+    Every shard uses the idempotency key and fingerprint of the whole batch, because any shard may move before
+    a retry (docs/decisions/38-requests-between-groups.md).
     """
 
-    # One bit for each shard in which the batch has been applied.
+    # One bit for each shard in which the batch has been applied: ``0b10010`` means shards 1 and 4.
     shard_mask: int
     # The highest revision among those shards.
     revision: int
@@ -166,8 +156,14 @@ class _ShardedBatchResult(NamedTuple):
             time_ms, fingerprint_and_shards, msgpack.packb((self.revision, self.shard_results))
         )
 
-    def covers_shard(self, shard: int) -> bool:
-        return bool(self.shard_mask & (1 << shard))
+    def decode_shard_result(self, shard: int | None) -> BatchResult | None:
+        """Return the batch's result in ``shard``, or None if it hasn't been applied there."""
+        if shard is not None and not self.shard_mask & (1 << shard):
+            return None
+        if shard is None or self.shard_results is None:
+            return BatchResult(results=None, revision=self.revision)
+        encoded_results = self.shard_results[self.result_index(shard)]
+        return BatchResult(unpack_results(encoded_results), self.revision)
 
     def result_index(self, shard: int) -> int:
         """Return the position of ``shard`` in ``shard_results``: the number of lower shards in the mask."""
@@ -188,7 +184,7 @@ class _ShardedBatchResult(NamedTuple):
         for shard in _shards_in_mask(added_mask):
             added_results = other.shard_results[other.result_index(shard)]
             results.insert(merged.result_index(shard), added_results)
-        # Count the size as if the results were one tuple, as they are in a store with a single group.
+        # Exclude the per-shard overhead, so that the size limit is the same as without sharding.
         size_bytes = sum(map(len, results)) - _EMPTY_TUPLE_BYTES * len(results)
         return merged._replace(shard_results=results) if size_bytes <= MAX_STORED_RESULT_BYTES else merged
 

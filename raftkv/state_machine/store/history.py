@@ -96,19 +96,18 @@ class ChangeHistory:
         # The current cluster time (the replicated clock), which the state machine keeps up to date.
         self.time_ms = 0
 
-        # The blocks, oldest first. The next three lists also have one element per block.
+        # The blocks, oldest first, with their metadata in parallel lists.
         self._blocks: list[list[Change]] = [[]]
         # Where and when each block starts. Meaningless for the first block, which may be partly compacted.
         self._block_first_revisions: list[int] = [0]
         self._block_start_times_ms: list[int] = [0]
-        # A block's size is filled in when the block is closed.
-        self._block_sizes_bytes: list[int] = [0]
-        # Totals over the closed blocks.
+        self._block_sizes_bytes: list[int] = [0]  # 0 until the block is closed.
+
         self._closed_change_count = 0
         self._closed_bytes = 0
         self._last_block: list[Change] = self._blocks[0]
-        # The free space in the last block. Negative if the block has overflowed.
-        self._block_bytes_left = BLOCK_BYTES
+        self._block_bytes_left = BLOCK_BYTES  # Negative if the block has overflowed.
+
         # The deletion index: the last revision at which each key was deleted. Reads of earlier revisions need
         # it, because a deleted key has no row to walk back from.
         self._last_deletions: dict[bytes, int] = {}
@@ -225,20 +224,22 @@ class ChangeHistory:
     def _rotate_block(self, revision: int) -> None:
         """Close the last block, start a new block at ``revision``, and enforce the size limits."""
         # An import from etcd may have raised the store's revision beyond that of the last change.
-        # ``extra_retention`` records the revision of that import, or 0 if there was none.
-        imported_revision = self.extra_retention.until_revision
-        checkpoint_revision = max(_last_revision_in(self._last_block), imported_revision)
+        etcd_import_revision = self.extra_retention.until_revision
+        checkpoint_revision = max(_last_revision_in(self._last_block), etcd_import_revision)
         self.checksum_checkpoint = checkpoint_revision, self.checksum
+
         closed_block_bytes = BLOCK_BYTES - self._block_bytes_left
         self._block_sizes_bytes[-1] = closed_block_bytes
         self._closed_bytes += closed_block_bytes
         self._closed_change_count += len(self._last_block)
+
         self._last_block = []
         self._block_bytes_left = BLOCK_BYTES
         self._blocks.append(self._last_block)
         self._block_first_revisions.append(revision)
         self._block_start_times_ms.append(self.time_ms)
         self._block_sizes_bytes.append(0)
+
         # Always retain two blocks: the new block, and the block that was just closed, however large, because
         # watchers may not have read it yet.
         while self._exceeds_retention() and len(self._blocks) > 2:
@@ -294,15 +295,15 @@ class ChangeHistory:
                 self._blocks_to_free.extendleft(reversed(smaller_blocks))
                 continue
             old_rows = filter(None, map(_get_old_row, block))
-            size_bytes = sum(map(len, old_rows)) + _FREE_COST_PER_CHANGE_BYTES * len(block)
-            if size_bytes > _FREE_BATCH_BYTES and len(block) > 1:
+            cost_bytes = sum(map(len, old_rows)) + _FREE_COST_PER_CHANGE_BYTES * len(block)
+            if cost_bytes > _FREE_BATCH_BYTES and len(block) > 1:
                 middle = len(block) // 2
                 self._blocks_to_free.appendleft(block[middle:])
                 self._blocks_to_free.appendleft(block[:middle])
             else:
                 # The memory is freed implicitly, when the last reference to ``block`` is dropped.
                 self._prune_deletion_index(block)
-                budget_bytes -= size_bytes
+                budget_bytes -= cost_bytes
 
     def _trim_first_block(self, revision: int) -> None:
         """Remove the compacted part of the first block.
@@ -317,8 +318,7 @@ class ChangeHistory:
         if removed_count == len(self):
             removed_bytes = self.size_bytes
         else:
-            # Only a block's last revision can exceed ``BLOCK_BYTES``. That revision remains, so there are few
-            # changes to sum.
+            # This sum is cheap: only a block's last revision can be huge, and that revision remains.
             removed_bytes = sum(map(_change_size_bytes, block[:removed_count]))
         remainder = block[removed_count:]
         self._blocks[0] = remainder
@@ -401,7 +401,9 @@ class ChangeHistory:
             row = self._find_row_before_change(change_revision, key)
         # The key has changed too often. Use the old row of its first change after ``revision``.
         return next(
-            old for _, changed_key, old, _ in self._iter_changes_from(revision + 1) if changed_key == key
+            old_row
+            for _, changed_key, old_row, _ in self._iter_changes_from(revision + 1)
+            if changed_key == key
         )
 
     def _find_last_deletion_revision(self, key: bytes, before_revision: int) -> int:

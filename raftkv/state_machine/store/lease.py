@@ -1,22 +1,8 @@
 """The lease table, which tracks when leases expire. The store tracks which keys are attached to them.
 
-Unless a lease is renewed, it expires and its keys are deleted. Leases run on *cluster time*, a replicated
-clock that stops while there is no leader, because clients can't renew leases then.
-
-For the same reason, leases are *paused* while their shard moves to another group (Raft cluster), and later
-*resume* with their remaining time. After an import or a restore, they resume with their full TTL.
-
-There may be 200,000 leases, so pausing and resuming a shard doesn't iterate over them. It only changes the
-shard's time offset, its *shift*. A lease's *row* (its encoded form) stores a *base expiry*, and the lease
-expires at base expiry + shift. Pausing shifts that time into the far future::
-
-    time   event                base expiry   shift                   expiry
-    100    grant with TTL 500   600           none                    600
-    400    pause                600           PAUSE_OFFSET_MS - 400   PAUSE_OFFSET_MS + 200
-    900    resume               600           500                     1,100
-
-Base expiries are only comparable among leases with the same shift. Each shifted shard therefore has its own
-*expiry index*, and all other leases share the *main* expiry index.
+A lease must not expire while its client is unable to renew it. Leases therefore run on cluster time, a
+replicated clock that stops while there is no leader. They are also paused while their shard moves to another
+cluster, and resume with their remaining time. After an import or a restore, they resume with their full TTL.
 """
 
 from __future__ import annotations
@@ -85,9 +71,9 @@ class Lease(NamedTuple):
         return self.is_implicit if self.user == NO_USER else (self.is_implicit, self.user)
 
     @staticmethod
-    def from_packed_fields(ttl_ms: int, expires_at_ms: int, packed_origin: Any) -> Lease:
-        """Build a lease from a snapshot or a move. Raises ValueError if ``packed_origin`` is invalid."""
-        match packed_origin:
+    def from_packed_fields(ttl_ms: int, expires_at_ms: int, packed_metadata: Any) -> Lease:
+        """Build a lease from a snapshot or a shard move. Raises ValueError if the metadata is invalid."""
+        match packed_metadata:
             case bool(is_implicit):
                 return Lease(ttl_ms, expires_at_ms, is_implicit)
             case [bool(is_implicit), str(user)]:
@@ -97,7 +83,16 @@ class Lease(NamedTuple):
 
 
 class LeaseTable:
-    """All leases, indexed by id, by shard and by expiry time."""
+    """All leases, indexed by id, by shard and by expiry time.
+
+    To pause or resume a shard without visiting its leases, a lease expires at its stored base expiry plus a
+    per-shard shift. Pausing shifts that time into the far future::
+
+        time   event                base expiry   shift                   expiry
+        100    grant with TTL 500   600           none                    600
+        400    pause                600           PAUSE_OFFSET_MS - 400   PAUSE_OFFSET_MS + 200
+        900    resume               600           500                     1,100
+    """
 
     def __init__(self) -> None:
         self.next_id = 1
@@ -106,16 +101,15 @@ class LeaseTable:
         self.first_sharded_id: int | None = None
         # No lease expires before this cluster time.
         self.next_expiry_at_ms = float("inf")
-        # A sorted map, made of *buckets* (small dicts). Rows are read and replaced directly in their bucket.
         self._rows_by_id = OrderedRows()
         # The ids of all leases, grouped by id modulo SHARDS. That includes ``NO_SHARD`` leases, which readers
         # must filter out.
         self._ids_by_shard: list[set[int]] = [set() for _ in range(SHARDS)]
-        # The shift of each shard that has ever been paused.
+        # Has an entry for each shard that has ever been paused.
         self._shifts_ms: dict[int, int] = {}
-        # The expiry indexes are sorted sets of ``_EXPIRY_KEY``, so their values are empty. Each lease is in
-        # exactly one index. When a shard first gets a shift, its leases stay in the main index until they are
-        # rewritten, or ``find_first_expired`` reaches them.
+        # Sorted sets of ``_EXPIRY_KEY`` (the values are empty). Base expiries with different shifts aren't
+        # comparable, so each shifted shard has its own index. Each lease is in exactly one index: it leaves
+        # the main one lazily, when it is rewritten or ``find_first_expired`` reaches it.
         self._main_expiry_index = OrderedRows()
         self._shard_expiry_indexes: dict[int, OrderedRows] = {}
         # No lease in the shard's expiry index expires before this cluster time.
@@ -127,8 +121,8 @@ class LeaseTable:
     def get(self, lease_id: int) -> Lease | None:
         if not MIN_ID <= lease_id <= MAX_ID:
             return None
-        key = _encode_lease_id(lease_id)
-        row = self._rows_by_id.find_bucket(key).get(key)
+        encoded_id = _encode_lease_id(lease_id)
+        row = self._rows_by_id.find_bucket(encoded_id).get(encoded_id)
         return None if row is None else self._unpack_lease(lease_id, row, self._shifts_ms)
 
     def grant(
@@ -146,7 +140,7 @@ class LeaseTable:
         ``lease_id`` is an unused id. By default, the table chooses an id that belongs to ``shard``.
         """
         # Skip ids that are in use, because an etcd client may have chosen the next id.
-        while not lease_id or self.get(lease_id):
+        while lease_id == _NO_LEASE or self.get(lease_id) is not None:
             if self.first_sharded_id is None:
                 lease_id = self.next_id
             else:
@@ -187,17 +181,17 @@ class LeaseTable:
 
     def remove_implicit(self, lease_ids: Iterable[int]) -> None:
         """Remove the implicit leases among ``lease_ids``. Faster than calling ``remove`` repeatedly."""
-        row_keys = []
+        encoded_ids = []
         expiry_keys = {}
         for lease_id in lease_ids:
-            key = _encode_lease_id(lease_id)
-            row = self._rows_by_id.find_bucket(key).get(key)
+            encoded_id = _encode_lease_id(lease_id)
+            row = self._rows_by_id.find_bucket(encoded_id).get(encoded_id)
             if row is not None and row[_IS_IMPLICIT_OFFSET]:
                 self._ids_by_shard[lease_id % SHARDS].discard(lease_id)
                 self.count_by_user.add(_decode_user(row), -1)
-                row_keys.append(key)
+                encoded_ids.append(encoded_id)
                 expiry_keys[lease_id] = _expiry_key_from_row(lease_id, row)
-        self._rows_by_id.remove_many(row_keys)
+        self._rows_by_id.remove_many(encoded_ids)
         removed_values = self._main_expiry_index.remove_many([*expiry_keys.values()])
         for (lease_id, expiry_key), removed_value in zip(expiry_keys.items(), removed_values, strict=True):
             if removed_value is None:
@@ -313,13 +307,13 @@ class LeaseTable:
         return ((lease_id, self._unpack_lease(lease_id, row, shifts_ms)) for lease_id, row in rows)
 
     def _unpack_lease(self, lease_id: int, row: bytes, shifts_ms: Mapping[int, int]) -> Lease:
-        ttl_ms, expires_at_ms, is_implicit = _ROW_HEADER.unpack_from(row)
-        # Fast path: skip the shard lookup if no shard has ever been paused.
-        if shifts_ms:
-            shard = self.shard_of_lease(lease_id)
-            expires_at_ms += shifts_ms.get(shard, 0)
-            if shard == NO_SHARD and expires_at_ms > MAX_TIME_MS:
-                expires_at_ms = PAUSED_WITHOUT_SHARD_MS
+        ttl_ms, base_expiry_ms, is_implicit = _ROW_HEADER.unpack_from(row)
+        if not shifts_ms:  # Fast path: no shard has ever been paused.
+            return Lease(ttl_ms, base_expiry_ms, is_implicit, _decode_user(row))
+        shard = self.shard_of_lease(lease_id)
+        expires_at_ms = base_expiry_ms + shifts_ms.get(shard, 0)
+        if shard == NO_SHARD and expires_at_ms > MAX_TIME_MS:
+            expires_at_ms = PAUSED_WITHOUT_SHARD_MS
         return Lease(ttl_ms, expires_at_ms, is_implicit, _decode_user(row))
 
     def _write_lease(self, lease_id: int, lease: Lease) -> None:
@@ -330,26 +324,34 @@ class LeaseTable:
         ttl_ms, expires_at_ms, is_implicit, user = lease
         is_lease_paused = expires_at_ms > MAX_TIME_MS
         if is_lease_paused:
-            shard, base_expiry_ms = self._pause_shard_of_paused_lease(lease_id, lease)
+            # ``shard_of_lease`` may be wrong here: a snapshot's leases are loaded before it is known whether
+            # the store is sharded. The expiry time shows whether the lease has a shard.
+            if expires_at_ms == PAUSED_WITHOUT_SHARD_MS:
+                shard = NO_SHARD
+                expires_at_ms = PAUSE_OFFSET_MS + ttl_ms
+            else:
+                shard = lease_id % SHARDS
+            # Any pause time will do for this lease, because the resulting shift is subtracted below.
+            self.pause_shard(shard, time_ms=0)
             is_shifted = True
         else:
             shard = self.shard_of_lease(lease_id)
             # The shift applies if the shard has been paused and resumed.
             is_shifted = shard in self._shifts_ms and not self.is_shard_paused(shard)
-            base_expiry_ms = expires_at_ms - self._shifts_ms[shard] if is_shifted else expires_at_ms
+        base_expiry_ms = expires_at_ms - self._shifts_ms[shard] if is_shifted else expires_at_ms
 
         # Add or replace the row.
-        key = _encode_lease_id(lease_id)
+        encoded_id = _encode_lease_id(lease_id)
         new_row = _ROW_HEADER.pack(ttl_ms, base_expiry_ms, is_implicit) + user.encode()
-        bucket = self._rows_by_id.find_bucket(key)
+        bucket = self._rows_by_id.find_bucket(encoded_id)
         self.count_by_user.add(user, 1)
-        if key in bucket:
-            old_row = bucket[key]
+        if encoded_id in bucket:
+            old_row = bucket[encoded_id]
             self.count_by_user.add(_decode_user(old_row), -1)
             self._remove_from_expiry_index(lease_id, _expiry_key_from_row(lease_id, old_row))
-            bucket[key] = new_row
+            bucket[encoded_id] = new_row
         else:
-            self._rows_by_id.add(key, new_row)
+            self._rows_by_id.add(encoded_id, new_row)
 
         # Index the new expiry time.
         if is_shifted:
@@ -357,20 +359,6 @@ class LeaseTable:
         else:
             self._main_expiry_index.add(_encode_expiry_key(base_expiry_ms, lease_id), b"")
             self.next_expiry_at_ms = min(self.next_expiry_at_ms, base_expiry_ms)
-
-    def _pause_shard_of_paused_lease(self, lease_id: int, lease: Lease) -> tuple[int, int]:
-        """Ensure that a paused lease's shard is paused too. Return the shard and the lease's base expiry."""
-        # ``shard_of_lease`` may be wrong here: a snapshot's leases are loaded before it is known whether the
-        # store is sharded. The expiry time shows whether the lease has a shard.
-        if lease.expires_at_ms == PAUSED_WITHOUT_SHARD_MS:
-            shard = NO_SHARD
-            expires_at_ms = PAUSE_OFFSET_MS + lease.ttl_ms
-        else:
-            shard = lease_id % SHARDS
-            expires_at_ms = lease.expires_at_ms
-        # Any pause time will do for this lease, because the resulting shift is subtracted again.
-        self.pause_shard(shard, time_ms=0)
-        return shard, expires_at_ms - self._shifts_ms[shard]
 
     def _add_to_shard_expiry_index(self, shard: int, base_expiry_ms: int, lease_id: int) -> None:
         if shard not in self._shard_expiry_indexes:

@@ -11,7 +11,7 @@ Semaphores and read locks allow several holders. Their keys end with ``/MODE`` (
 entry's mode never changes. Such an entry holds the lock if all of these are true:
 
 - All earlier entries hold it.
-- They are of the same *family* as this entry: all semaphore entries, or all readers.
+- Their modes are compatible with this entry's: all are semaphore entries, or all are readers.
 - There are fewer of them than the number of holders that this entry allows.
 
 For example, take four semaphore entries that allow 3, 3, 2 and 5 holders. The first two hold the lock. The
@@ -72,7 +72,7 @@ class LockEntry:
 
     key: bytes
     lease: int
-    # The fencing token, which is the revision that created the entry.
+    # The revision that created the entry.
     fencing_token: int
     mod_revision: int
     value: bytes

@@ -125,7 +125,7 @@ class RangeReader:
         return len(self._old_rows)
 
     def count(self) -> int:
-        """Count the keys in the range, including hidden keys. This scans at most one bucket at each end."""
+        """Count the keys in the range, including hidden keys, without visiting them all."""
         return self._store.count(self._start, self._end) - self._key_count_delta
 
     def read_page(

@@ -1,8 +1,8 @@
-"""The row format: a key's value and metadata packed into one bytes object, in memory and in snapshots.
+"""How keys and values are stored, in memory and in snapshots.
 
-Rows are bytes because the garbage collector doesn't visit bytes. A million tuples would add a quarter of a
-second to each full collection, and 100 bytes per key. Snapshots store this layout, so never change it without
-a new feature level.
+A key's value and metadata are packed into one bytes object, a *row*. Rows are bytes because the garbage
+collector doesn't visit bytes. A million tuples would add a quarter of a second to each full collection, and
+100 bytes per key. Never change the layout without a new feature level (``features.py``).
 
 =====  ====================  =======================================================
 bytes  field
@@ -12,14 +12,10 @@ bytes  field
 8      version
 4      length and flags      1 + the content type's length, or 0 if none; bits 30 and 31 are flags
 8      lease                 signed; only if bit 31 is set
-4      sub-revision          only if bit 30 is set: see ``pack_row``
+4      sub-revision          the number of earlier changes in the same revision; only if bit 30 is set
 ..     content type          UTF-8
 ..     value                 the rest
 =====  ====================  =======================================================
-
-There are two key spaces (decision 10). Keys below ``FIRST_KEY`` are *reserved* for accounts, locks,
-elections, services and shards. Client keys are mapped onto the rest. The APIs translate with
-``to_stored_key`` and ``to_client_key``, and all lower layers use the *stored* form of keys.
 """
 
 from __future__ import annotations
@@ -29,7 +25,8 @@ from functools import lru_cache
 from struct import Struct
 from typing import NamedTuple
 
-# The stored form of the smallest key that clients can use, a single NUL byte.
+# The smallest client key, in its stored form. Lower keys are reserved for accounts, locks, elections,
+# services and shards (docs/decisions/10-state-machine.md).
 FIRST_KEY = b"\x00\xff"
 # The prefix of users, roles and tokens.
 ACCOUNTS_PREFIX = b"\x00auth/"
@@ -57,10 +54,10 @@ unpack_header: Callable[[bytes], tuple[int, int, int, int]] = _HEADER.unpack_fro
 
 
 def to_stored_key(key: bytes) -> bytes:
-    """Map a client key to its stored form, which is never reserved. Only a leading NUL is escaped.
+    """Escape a leading NUL in a client's key, so that it can't collide with a reserved key.
 
-    The mapping preserves order and non-empty prefixes, so it also works for range bounds. b"" maps to
-    ``FIRST_KEY``.
+    All layers below the APIs use this form. It preserves order and non-empty prefixes, so it also works for
+    range bounds. b"" maps to ``FIRST_KEY``.
     """
     # ``key[0]`` is 0 for a leading NUL: b"a" is stored unchanged, and b"\0a" as b"\0\xffa".
     return key if key and key[0] else FIRST_KEY + key[1:]
@@ -102,11 +99,7 @@ def pack_row(  # noqa: PLR0917 - the columns of a row, in order
     lease: int = 0,
     sub_revision: int = 0,
 ) -> bytes:
-    """Encode a row.
-
-    ``sub_revision`` is the number of earlier changes in the row's revision. Only etcd's checksum needs it
-    (``database/etcd/versions.py``).
-    """
+    """Encode a row. Only etcd's checksum needs ``sub_revision`` (``database/etcd/versions.py``)."""
     if content_type is None and not lease and not sub_revision:
         return pack_header(create_revision, mod_revision, version, 0) + value
     # Build the optional fields from last to first.
@@ -129,16 +122,19 @@ def unpack_item(row: bytes) -> Item:
     create_revision, mod_revision, version, length_and_flags = unpack_header(row)
     if not length_and_flags:
         return new_tuple(Item, (row[_HEADER_BYTES:], create_revision, mod_revision, version, None, 0))
-    lease, content_type_start, type_length_plus_one = _unpack_lease_and_locate_content_type(
-        row, length_and_flags
-    )
-    if not type_length_plus_one:
-        return new_tuple(
-            Item, (row[content_type_start:], create_revision, mod_revision, version, None, lease)
-        )
-    value_start = content_type_start + type_length_plus_one - 1
-    content_type = row[content_type_start:value_start].decode()
-    return new_tuple(Item, (row[value_start:], create_revision, mod_revision, version, content_type, lease))
+    lease = 0
+    content_type = None
+    offset = _HEADER_BYTES
+    if length_and_flags & _HAS_LEASE:
+        [lease] = _unpack_lease(row, offset)
+        offset += _LEASE.size
+    if length_and_flags & _HAS_SUB_REVISION:
+        offset += _SUB_REVISION.size
+    if length_and_flags & _LENGTH_MASK:
+        content_type_bytes = (length_and_flags & _LENGTH_MASK) - 1
+        content_type = row[offset : offset + content_type_bytes].decode()
+        offset += content_type_bytes
+    return new_tuple(Item, (row[offset:], create_revision, mod_revision, version, content_type, lease))
 
 
 def value_offset(row: bytes) -> int:
@@ -174,21 +170,6 @@ def unpack_lease_id(row: bytes) -> int:
     return _unpack_lease(row, _HEADER_BYTES)[0] if row[_FLAGS_OFFSET] & _HAS_LEASE_IN_BYTE else 0
 
 
-def _unpack_lease_and_locate_content_type(row: bytes, length_and_flags: int) -> tuple[int, int, int]:
-    """Return (lease id, the content type's offset, 1 + its length).
-
-    The first number is 0 without a lease, and the last is 0 without a content type.
-    """
-    lease = 0
-    offset = _HEADER_BYTES
-    if length_and_flags & _HAS_LEASE:
-        lease = _LEASE.unpack_from(row, offset)[0]
-        offset += _LEASE.size
-    if length_and_flags & _HAS_SUB_REVISION:
-        offset += _SUB_REVISION.size
-    return lease, offset, length_and_flags & _LENGTH_MASK
-
-
 def unpack_mod_and_sub_revision(row: bytes) -> tuple[int, int]:
     """Return the row's (mod_revision, sub-revision). The sub-revision is 0 if the row has none."""
     _, mod_revision, _, length_and_flags = unpack_header(row)
@@ -215,19 +196,25 @@ def check_row(row: bytes, store_revision: int) -> None:
         return
     if length_and_flags == _HAS_SUB_REVISION and len(row) >= _HEADER_BYTES + _SUB_REVISION.size:
         return
-    lease_flag = length_and_flags & _HAS_LEASE
-    if lease_flag and len(row) < _HEADER_BYTES + _LEASE.size:
-        raise ValueError("a row is too short for its lease")
-    lease, content_type_start, type_length_plus_one = _unpack_lease_and_locate_content_type(
-        row, length_and_flags
-    )
-    if lease_flag and not lease:
-        raise ValueError("a row has an invalid lease")
-    if len(row) < content_type_start:
-        raise ValueError("a row is too short for its sub-revision")
-    if type_length_plus_one:
-        content_type_bytes = type_length_plus_one - 1
-        encoded = row[content_type_start : content_type_start + content_type_bytes]
+    _check_optional_fields(row, length_and_flags)
+
+
+def _check_optional_fields(row: bytes, length_and_flags: int) -> None:
+    offset = _HEADER_BYTES
+    if length_and_flags & _HAS_LEASE:
+        if len(row) < offset + _LEASE.size:
+            raise ValueError("a row is too short for its lease")
+        [lease] = _unpack_lease(row, offset)
+        if not lease:
+            raise ValueError("a row has an invalid lease")
+        offset += _LEASE.size
+    if length_and_flags & _HAS_SUB_REVISION:
+        offset += _SUB_REVISION.size
+        if len(row) < offset:
+            raise ValueError("a row is too short for its sub-revision")
+    if length_and_flags & _LENGTH_MASK:
+        content_type_bytes = (length_and_flags & _LENGTH_MASK) - 1
+        encoded = row[offset : offset + content_type_bytes]
         if len(encoded) != content_type_bytes:
             raise ValueError("a row ends within its content type")
         try:

@@ -1,8 +1,8 @@
-"""Splitting long-running work into *slices* of a few milliseconds, to keep the node responsive.
+"""Splits long-running work into time slices of a few milliseconds, to keep the node responsive.
 
-Sliced work is a generator that yields at the end of each slice (decision 17). Its result never depends on the
-slice boundaries, so nodes don't need to agree on them. At every yield, readers must see the store at a
-complete revision.
+The work is a generator that yields at the end of each slice (docs/decisions/17-work-budget.md). Its result
+never depends on the slice boundaries, so nodes don't need to agree on them. At every yield, readers must see
+the store at a complete revision.
 """
 
 from __future__ import annotations

@@ -1,23 +1,17 @@
-"""Watches: notifying watchers of key changes, and tracking how far each has read the change history.
+"""Watches: waking watchers when their keys change, and tracking how far each has read the change history.
 
-A watcher has no event queue, only a *position*: the revision up to which it has seen all changes. A slow
+A watcher has no event queue, only a position: the revision up to which it has seen all changes. A slow
 watcher therefore uses no extra memory, but fails if the changes that it needs have been compacted. Up-to-date
 watchers share the position of the ``WatchHub``, so a write costs nothing for watchers of other keys.
 
-For example, the hub and a watcher of key ``a`` are at revision 10. Revision 11 writes ``b``, and 12 writes
-``a``:
+For example, a watcher of key ``a`` is up to date when revision 12 writes ``a``:
 
-1. The hub *polls* the store, and advances to 12. It gives the watcher its own position, 11.
-2. The hub *wakes* the watcher, by calling its callback.
-3. The watcher *pulls* the changes after 11 from the store's history, and then shares the hub's position
-   again.
+1. ``WatchHub.poll_changes`` advances the hub to 12, and leaves the watcher at its own position, 11.
+2. The hub calls the watcher's ``wake`` callback.
+3. ``Watcher.pull`` returns the changes after 11, and the watcher shares the hub's position again.
 
-All three steps work in small batches, so that other tasks can run in between. A pull never splits a revision,
-so collecting the changes of a large revision may take several pulls.
-
-A ``Change`` is the tuple (revision, key, old row, new row). A *row* is a key's encoded value and metadata, or
-None if the key is absent. The module is sans-I/O: the caller decides when to poll, and schedules the
-callbacks.
+Each step works in small batches, so that other tasks can run in between. The module is sans-I/O: the caller
+decides when to poll, and schedules the callbacks.
 """
 
 from __future__ import annotations
@@ -42,15 +36,18 @@ _MAX_CHANGES_PER_POLL = 2_000
 _MAX_LOOKUPS_PER_POLL = 20_000
 # Approximate number of changes scanned per pull.
 _CHANGES_SCANNED_PER_PULL = 2_000
+# A pull never returns part of a revision. If it is still inside one after scanning this many changes, it
+# leaves that revision to a ``_LargeRevisionSearcher``.
+_PULL_SCAN_HARD_LIMIT = 2 * _CHANGES_SCANNED_PER_PULL
 # Once a pull has collected this many bytes of keys and rows, it stops at the end of the current revision.
 _MAX_PULL_BYTES = 64 << 10
 _MAX_WATCHERS_WOKEN_PER_CALL = 32
 
-# Indexes into a ``Change``, which is a plain tuple for speed.
+# For speed, a ``Change`` is a plain tuple: (revision, key, old row, new row).
 _REVISION: Final = 0
 _KEY: Final = 1
 
-# An insertion-ordered set. In this module, a *group* is the set of all watchers of one key, prefix or range.
+# An insertion-ordered set.
 _WatcherSet = dict["Watcher", None]
 
 
@@ -83,7 +80,7 @@ class _LargeRevisionSearcher:
             if offset not in self.key_bounds_by_offset:
                 keys = [key for _, key, _, _ in self.changes[offset : offset + _CHANGES_SCANNED_PER_PULL]]
                 self.key_bounds_by_offset[offset] = min(keys), max(keys)
-                # Computing the bounds has used up this pull's scan, so pause without any matches.
+                # Computing the bounds is enough work for one pull.
                 yield []
             min_key, max_key = self.key_bounds_by_offset[offset]
             if max_key >= start and (end is None or min_key < end):
@@ -99,8 +96,7 @@ class _SearchProgress(NamedTuple):
     """A watcher's progress through a large revision."""
 
     revision: int
-    # The running ``_LargeRevisionSearcher.search``.
-    remaining_chunks: Iterator[list[Change]]
+    remaining_matches: Iterator[list[Change]]
     matches: list[Change]
 
 
@@ -131,10 +127,9 @@ class Watcher:
         self.start = start
         self.end = end
         self.wake = wake
-        # The group that this watcher belongs to. Set by the hub.
+        # All watchers of the same key, prefix or range. Set by the hub.
         self.group: _WatcherSet = {}
         self._hub = hub
-        # The store increments this counter when an import from etcd adds changes to a past revision.
         self._backdated_change_count = hub.store.backdated_change_count
         # None while the watcher is up to date, and so shares the hub's position.
         self._own_position = position
@@ -180,9 +175,8 @@ class Watcher:
         if self._own_position is None:
             return PullResult([], has_more=False)
         if self._large_revision_search is not None:
-            return PullResult(
-                self._continue_large_revision_search(self._large_revision_search, until), has_more=True
-            )
+            matches = self._continue_large_revision_search(self._large_revision_search, until)
+            return PullResult(matches, has_more=True)
 
         # Collect whole revisions from the history, until a limit or a large revision is reached.
         searcher = self._hub.cached_searcher
@@ -202,8 +196,7 @@ class Watcher:
                     return PullResult(changes, has_more=True)
                 current_revision = change_revision
 
-            # A revision counts as large if it still hasn't ended at twice the scan limit.
-            if current_revision == known_large_revision or scanned_count == 2 * _CHANGES_SCANNED_PER_PULL:
+            if current_revision == known_large_revision or scanned_count == _PULL_SCAN_HARD_LIMIT:
                 self._start_large_revision_search(current_revision)
                 earlier_changes = [match for match in changes if match[_REVISION] < current_revision]
                 return PullResult(earlier_changes, has_more=True)
@@ -218,15 +211,15 @@ class Watcher:
 
     def _start_large_revision_search(self, revision: int) -> None:
         """Leave all of ``revision`` to later pulls, which search it in chunks."""
-        chunks = self._hub.get_large_revision_searcher(revision).search(self.start, self.end)
+        remaining_matches = self._hub.get_large_revision_searcher(revision).search(self.start, self.end)
         self._own_position = revision - 1
-        self._large_revision_search = _SearchProgress(revision, chunks, matches=[])
+        self._large_revision_search = _SearchProgress(revision, remaining_matches, matches=[])
 
     def _continue_large_revision_search(self, search: _SearchProgress, until_revision: int) -> list[Change]:
         """Search the next chunk of a large revision. Return all matches when done, and [] until then."""
         if search.revision > until_revision:
             return []
-        if (matches := next(search.remaining_chunks, None)) is not None:
+        if (matches := next(search.remaining_matches, None)) is not None:
             search.matches.extend(matches)
             return []
         self.seek(search.revision)
@@ -267,16 +260,15 @@ class WatchHub:
         # The revision up to which changes have been polled.
         self.revision = store.revision
         self._subscription = _KeySubscription()
-        # Two kinds of change don't advance the store's revision, so the hub polls their counters: imports
-        # from etcd into a past revision (backdated), and changes to users, roles or tokens (unversioned).
+        # These kinds of change don't advance the store's revision, so the hub polls their counters too.
         self._backdated_change_count = store.backdated_change_count
         self._unversioned_change_count = store.unversioned_change_count
         # The searcher of the most recently searched large revision, until that revision is compacted.
         self.cached_searcher: _LargeRevisionSearcher | None = None
         # The number of ``wake_all_with_heartbeat`` calls, by which a woken watcher can detect a heartbeat.
         self.heartbeat_count = 0
-        # The number of watchers that belong to requests waiting for locks or queue jobs. Callers maintain
-        # this count, and exempt these watchers from the watch limit. Lock requests have a separate limit.
+        # How many watchers belong to requests that wait for locks (which have their own limit) or queue jobs.
+        # Callers maintain this count.
         self.limit_exempt_watcher_count = 0
         self.is_closed = False
         self.on_new_watcher: Callable[[], None] = lambda: None
@@ -380,21 +372,23 @@ class WatchHub:
         return self.cached_searcher
 
     def poll_changes(self) -> None:
-        """Notify the key subscription and the watchers whose keys have changed since the last call."""
-        # This is called very often, so it must be cheap when nothing has changed.
+        """Check the store for changes. This is called very often, so it must be cheap if there are none."""
         revision = self.store.revision
         if self._backdated_change_count != self.store.backdated_change_count:
-            # An import added changes to a past revision. Wake all watchers, so that their pulls fail.
+            # An etcd import added changes to a past revision. Wake all watchers, so that their pulls fail.
             self._backdated_change_count = self.store.backdated_change_count
             self.cached_searcher = None
             self.wake_all_with_heartbeat()
+
         searcher = self.cached_searcher
         if searcher is not None and searcher.revision <= self.store.history.compacted_revision:
             self.cached_searcher = None
+
         if self._unversioned_change_count != self.store.unversioned_change_count:
             # Users, roles or tokens may have changed without a new revision, and so may the subscribed key.
             self._unversioned_change_count = self.store.unversioned_change_count
             self._subscription.callback()
+
         if revision == self.revision:
             return
         previous_revision = self.revision
@@ -408,17 +402,17 @@ class WatchHub:
             self._notify_watchers(previous_revision, revision)
 
     def _notify_watchers(self, previous_revision: int, revision: int) -> None:
-        """Notify the watchers whose keys may have changed after ``previous_revision``, up to ``revision``."""
+        """Wake the watchers whose keys may have changed after ``previous_revision``, up to ``revision``."""
         try:
             changes = self.changes_since(previous_revision)
         except CompactedError:
-            # The history no longer shows which keys changed, so notify every watcher.
+            # The history no longer shows which keys changed, so wake every watcher.
             self._notify_group(self._watchers, previous_revision + 1, revision)
             return
         lookups_per_change = 1 + len(self._prefix_groups_by_length)
         max_examined = min(_MAX_CHANGES_PER_POLL, max(1, _MAX_LOOKUPS_PER_POLL // lookups_per_change))
         examined = list(islice(changes, max_examined + 1))
-        # If there are too many changes to examine, as after installing a snapshot, notify every watcher.
+        # If there are too many changes to examine, as after installing a snapshot, wake every watcher.
         if len(examined) > max_examined:
             self._notify_group(self._watchers, examined[0][_REVISION], revision)
             return
@@ -427,23 +421,23 @@ class WatchHub:
             self._notify_range_groups(examined, revision)
 
     def _notify_key_and_prefix_groups(self, changes: list[Change]) -> None:
-        """Notify each affected group only once, because it may have thousands of watchers and changes."""
-        # Each group's (first, last) changed revision. Groups aren't hashable, so a member serves as the key.
-        spans_by_first_watcher: dict[Watcher, tuple[int, int]] = {}
+        """Wake each affected group only once, because it may have thousands of watchers and changes."""
+        # Each group's (first, last) changed revision. Groups aren't hashable, so one watcher represents each.
+        revision_spans: dict[Watcher, tuple[int, int]] = {}
         for revision, key, _, _ in changes:
             for group in self._iter_matching_groups(key):
                 if not group:
                     # A new group is still empty during ``_add_watcher``.
                     continue
-                first_watcher = next(iter(group))
-                span = spans_by_first_watcher.get(first_watcher)
+                representative = next(iter(group))
+                span = revision_spans.get(representative)
                 first_revision = revision if span is None else span[0]
-                spans_by_first_watcher[first_watcher] = first_revision, revision
-        for first_watcher, (first_revision, last_revision) in spans_by_first_watcher.items():
-            self._notify_group(first_watcher.group, first_revision, last_revision)
+                revision_spans[representative] = first_revision, revision
+        for representative, (first_revision, last_revision) in revision_spans.items():
+            self._notify_group(representative.group, first_revision, last_revision)
 
     def _notify_range_groups(self, changes: list[Change], last_revision: int) -> None:
-        """Notify the groups whose range contains a changed key."""
+        """Wake the groups whose range contains a changed key."""
         changed_keys = sorted([key for _, key, _, _ in changes])
         for (start, end), group in self._range_groups.items():
             index = bisect_left(changed_keys, start)
@@ -460,7 +454,7 @@ class WatchHub:
                 yield group
 
     def _notify_group(self, group: _WatcherSet, first_revision: int, last_revision: int) -> None:
-        """Notify a group that its keys may have changed in this inclusive range of revisions."""
+        """Schedule wake-ups for a group whose keys may have changed in this inclusive range of revisions."""
         for watcher in group:
             if watcher.mark_changed(first_revision, last_revision):
                 self._schedule_wake(watcher)

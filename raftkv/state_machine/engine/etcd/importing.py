@@ -1,12 +1,11 @@
-"""Importing etcd's keys, history and leases into an empty store, preserving etcd's revisions.
+"""Imports etcd's keys, history and leases into an empty store, preserving etcd's revisions.
 
-An import has a random id and consists of numbered commands, its *parts*, so resending a part is safe, and a
-part from an earlier attempt has no effect. Its phases are LOADING (the initial copy), FOLLOWING (mirroring
-etcd's new changes) and FINISHED. Keys arrive as *rows*: their value and metadata, packed into bytes.
+The importer (``etcd/importing/importer.py``) first copies etcd's data (phase LOADING), and then mirrors its
+new changes (FOLLOWING). It sends the import in parts, one per command. Each has the import's random id and a
+sequence number, so resending a part is safe, and a part from an earlier attempt has no effect.
 
-Until the import finishes, the store rejects other writes to keys and leases, and no lease expires. The
-exception is changes to users, roles and tokens, which are allowed so that credentials can be revoked. They
-don't create a revision.
+Until the import finishes, the store rejects other writes to keys and leases, and no lease expires. Users,
+roles and tokens can still change, without creating a revision, so that credentials can be revoked.
 """
 
 from __future__ import annotations
@@ -41,15 +40,14 @@ from raftkv.state_machine.store.lease import (
 )
 from raftkv.state_machine.store.row import FIRST_KEY, check_row, unpack_lease_id, unpack_mod_revision
 
-# (revision, key, row). A row of None is a deletion.
+# (revision, key, row). The row is the packed value and metadata, or None for a deletion.
 _Change = tuple[int, bytes, bytes | None]
 
-# The TTL that the sender gives a lease that has already expired in etcd.
-_EXPIRED_LEASE_TTL_MS = MIN_TTL_MS
 # The special expiry time of all imported leases, which pauses their countdown.
 _PAUSED_EXPIRY_MS = PAUSED_WITHOUT_SHARD_MS
-# Stands in for a lease that old rows refer to, but that no longer exists in etcd.
-_EXPIRED_LEASE_PLACEHOLDER = Lease(_EXPIRED_LEASE_TTL_MS, _PAUSED_EXPIRY_MS, is_implicit=False)
+# Stands in for a lease that old rows refer to, but that no longer exists in etcd. The importer sends expired
+# leases with ``MIN_TTL_MS``, so they compare equal to this.
+_EXPIRED_LEASE_PLACEHOLDER = Lease(MIN_TTL_MS, _PAUSED_EXPIRY_MS, is_implicit=False)
 # The work that each imported lease is charged in the command's ``WorkBudget``.
 _LEASE_IMPORT_COST = 2 * ROW_VISIT_COST
 # The ``last_part_number`` of an import whose ``BeginImport`` hasn't completed yet.
@@ -60,26 +58,26 @@ _MAX_CLEARED_PER_CALL = 2_000
 
 def execute(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Result:
     """Apply one part of an import. On ``TxnFailed`` or ``BudgetExceeded``, the state is unchanged."""
-    progress = state.etcd.last_import
+    last_import = state.etcd.last_import
     store = state.store
     import_id = command.id
     part_number = command.number
     part = command.part
     is_finish = isinstance(part, FinishImport)
-    # ``WILDCARD_IMPORT_ID`` is for finishing an import whose process is no longer running.
+    # If the importer is no longer running, another process can finish the import without knowing its id.
     if import_id == WILDCARD_IMPORT_ID and is_finish:
-        import_id = progress.id
+        import_id = last_import.id
         part_number = _resolve_wildcard_part_number(state)
 
-    is_same_import = import_id == progress.id
-    is_retry = is_same_import and part_number <= progress.last_part_number
+    is_same_import = import_id == last_import.id
+    is_retry = is_same_import and part_number <= last_import.last_part_number
     # Once the import has ended, only ``FinishImport`` can be retried.
-    if is_retry and (progress.is_running or is_finish):
+    if is_retry and (last_import.is_running or is_finish):
         return EtcdResult(store.revision)
     if isinstance(part, BeginImport):
         return _begin_import(state, import_id, part_number)
-    is_next_part = is_same_import and part_number == progress.last_part_number + 1
-    if not is_next_part or not progress.is_running:
+    is_next_part = is_same_import and part_number == last_import.last_part_number + 1
+    if not is_next_part or not last_import.is_running:
         raise _make_import_rejected_error(state, "this import has ended, or another one has replaced it")
     _apply_part(state, part, budget)
     _record_progress(state, part_number)
@@ -92,7 +90,7 @@ def _apply_part(
     part: ImportLeases | ImportChanges | CompactImport | FollowImport | FinishImport,
     budget: WorkBudget,
 ) -> None:
-    progress = state.etcd.last_import
+    last_import = state.etcd.last_import
     store = state.store
     history = store.history
     match part:
@@ -109,37 +107,37 @@ def _apply_part(
             # those changes may not have arrived yet.
             history.last_compacted_changes = None
         case FollowImport():
-            progress.phase = ImportPhase.FOLLOWING
+            last_import.phase = ImportPhase.FOLLOWING
         case FinishImport():
-            if progress.phase != ImportPhase.FOLLOWING:
+            if last_import.phase != ImportPhase.FOLLOWING:
                 raise make_malformed_error("the import is incomplete")
-            progress.phase = ImportPhase.FINISHED
+            last_import.phase = ImportPhase.FINISHED
         case _:
             assert_never(part)
 
 
 def _record_progress(state: MachineState, part_number: int) -> None:
-    progress = state.etcd.last_import
+    last_import = state.etcd.last_import
     store = state.store
-    progress.last_part_number = part_number
-    progress.last_part_at_ms = state.time_ms
-    progress.revision = store.revision
-    progress.history_change_count = len(store.history)
-    progress.history_bytes = store.history.size_bytes
+    last_import.last_part_number = part_number
+    last_import.last_part_at_ms = state.time_ms
+    last_import.revision = store.revision
+    last_import.history_change_count = len(store.history)
+    last_import.history_bytes = store.history.size_bytes
     # etcd's changes have no timestamps, so reads by time can't go back further than this part.
     state.timeline.start_history_at(store.revision)
 
 
 def _resolve_wildcard_part_number(state: MachineState) -> int:
-    """Return the part number for a wildcard ``FinishImport``. Reject it if there is no complete copy."""
-    progress = state.etcd.last_import
-    if progress.phase in (ImportPhase.NONE, ImportPhase.LOADING):
-        detail = progress.rejection_message if progress.is_running else "there is no import"
+    """Return the part number for a ``FinishImport`` that names no import. Reject an incomplete copy."""
+    last_import = state.etcd.last_import
+    if last_import.phase in (ImportPhase.NONE, ImportPhase.LOADING):
+        detail = last_import.rejection_message if last_import.is_running else "there is no import"
         raise _make_import_rejected_error(state, detail)
-    if progress.is_running:
-        return progress.last_part_number + 1
+    if last_import.is_running:
+        return last_import.last_part_number + 1
     # The import has already finished, so the command is a retry of its last part.
-    return progress.last_part_number
+    return last_import.last_part_number
 
 
 def sync_lease_pause_and_retention(state: MachineState) -> None:
@@ -147,28 +145,29 @@ def sync_lease_pause_and_retention(state: MachineState) -> None:
 
     This also runs after a snapshot is installed.
     """
-    progress = state.etcd.last_import
+    last_import = state.etcd.last_import
     # An unsharded store files all of its leases under ``NO_SHARD``.
-    if state.shards is None and not progress.is_running and state.leases.is_shard_paused(NO_SHARD):
+    if state.shards is None and not last_import.is_running and state.leases.is_shard_paused(NO_SHARD):
         # The import has finished, or a backup taken during the import was restored.
         state.leases.resume_shard(NO_SHARD, state.time_ms)
     state.store.history.extra_retention = ExtraRetention(
-        progress.revision, progress.history_change_count, progress.history_bytes
+        last_import.revision, last_import.history_change_count, last_import.history_bytes
     )
 
 
 def _begin_import(state: MachineState, import_id: int, part_number: int) -> Result:
     """Start an import, after clearing any data that an interrupted import left behind.
 
-    Each call removes a limited number of keys or, once none remain, of leases. The sender repeats the part
+    Each call removes a limited number of keys or, once none remain, of leases. The importer repeats the part
     while the result has ``more`` set.
     """
     store = state.store
     leases = state.leases
     leftover_keys = [key for key, _ in islice(store.iter_rows(FIRST_KEY, None), _MAX_CLEARED_PER_CALL)]
     has_data = bool(leftover_keys or len(leases))
-    # Existing data is only acceptable if an interrupted import left it. A restored cluster never qualifies.
-    if (has_data and not state.etcd.last_import.is_running) or store.restored_revision:
+    has_interrupted_import = state.etcd.last_import.is_running
+    was_restored = store.restored_revision != 0
+    if was_restored or (has_data and not has_interrupted_import):
         raise _make_import_rejected_error(
             state, "this cluster is in use: import into a new one, without keys and leases"
         )
@@ -245,6 +244,7 @@ def _add_changes(state: MachineState, changes: Sequence[_Change]) -> None:
             store.backdated_change_count += 1
     store.revision = max(store.revision, last_revision)
     old_rows = store.import_rows([(key, row) for _, key, row in changes])
+    # Skip compacted changes, and deletions of keys that didn't exist.
     history.import_changes(
         [
             (revision, key, old_row, new_row)

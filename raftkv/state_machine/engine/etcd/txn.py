@@ -3,12 +3,8 @@
 - All comparisons, including nested ones, see the store as it was before the first write.
 - A range can be filtered, sorted, counted, and read at an earlier revision.
 - A write can return the previous items, and a put can preserve the key's value or lease.
-- A write records its sub-revision (its position within the revision), because etcd's checksum depends on it.
 
-As in the base class, a *row* is a key's value and metadata packed into bytes, and ``_overlay`` buffers the
-uncommitted writes. Each operation charges its estimated CPU cost to ``_budget``, which limits the command's
-work. Methods that return ``Sliced`` are generators that yield every few milliseconds, to keep the node
-responsive. Read ``yield from`` as ``await``.
+Methods that return ``Sliced`` are generators that yield every few milliseconds, to keep the node responsive.
 """
 
 from __future__ import annotations
@@ -55,7 +51,8 @@ ResolvedOperation = EtcdPut | EtcdDelete | EtcdRange | ResolvedBranch
 class EtcdTxnExecutor(TxnExecutor):
     """Executes one transaction with etcd's semantics.
 
-    Call ``resolve_branches``, pass its result to ``execute_resolved``, and then call ``commit``.
+    Call ``resolve_branches``, pass its result to ``execute_resolved``, and then call ``commit``. Until then,
+    writes are buffered in ``_overlay``. Each operation spends its estimated CPU cost from ``_budget``.
     """
 
     def resolve_branches(
@@ -74,18 +71,13 @@ class EtcdTxnExecutor(TxnExecutor):
                     resolved.append(resolved_operation)
                 return ResolvedBranch(succeeded, resolved)
             case EtcdPut():
-                key = operation.key
-                value = operation.value
-                lease = operation.lease
-
-                # None means "keep the current value or lease", which requires the key to exist.
-                is_key_missing = (value is None or lease is None) and self._overlay.get_row(key) is None
+                keeps_value_or_lease = operation.value is None or operation.lease is None
+                is_key_missing = keeps_value_or_lease and self._overlay.get_row(operation.key) is None
                 # If both the key and the lease are missing, match etcd: report the key within a transaction,
                 # and the lease for a standalone put.
-                if is_key_missing and is_nested:
-                    raise self._make_no_such_key_error()
-                if lease:
-                    self._require_lease(lease)
+                key_error_takes_precedence = is_key_missing and is_nested
+                if operation.lease and not key_error_takes_precedence:
+                    self._require_lease(operation.lease)
                 if is_key_missing:
                     raise self._make_no_such_key_error()
                 return operation
@@ -97,13 +89,9 @@ class EtcdTxnExecutor(TxnExecutor):
     def execute_resolved(self, operation: ResolvedOperation) -> Sliced[EtcdResult | TxnResult]:
         match operation:
             case EtcdPut():
-                return (
-                    yield from self._put_key(
-                        operation.key, operation.value, operation.lease, operation.with_previous
-                    )
-                )
+                return (yield from self._put_key(operation))
             case EtcdDelete():
-                return (yield from self._delete_keys(operation.start, operation.end, operation.with_previous))
+                return (yield from self._delete_keys(operation))
             case EtcdRange():
                 return (yield from self._query_range(operation))
             case ResolvedBranch():
@@ -116,24 +104,26 @@ class EtcdTxnExecutor(TxnExecutor):
             case _:
                 assert_never(operation)
 
-    def _put_key(
-        self, key: bytes, value: bytes | None, lease: int | None, with_previous: bool
-    ) -> Sliced[EtcdResult]:
-        """Write a key. If ``value`` or ``lease`` is None, preserve the key's current value or lease."""
+    def _put_key(self, put: EtcdPut) -> Sliced[EtcdResult]:
+        """Write a key. If ``put.value`` or ``put.lease`` is None, preserve the current value or lease."""
+        key = put.key
+        value = put.value
+        lease = put.lease
         previous_items: KeyItemPairs = ()
-        if with_previous:
+        if put.with_previous:
             previous_items = yield from self._collect_previous_items(self._get_row_as_mapping(key))
         content_type = None
         if value is None or lease is None:
             if (row := self._read_row_and_charge_cost(key)) is None:
                 raise self._make_no_such_key_error()
-            item = unpack_item(row)
-            lease = item.lease if lease is None else lease
+            current_item = unpack_item(row)
+            lease = current_item.lease if lease is None else lease
             if value is None:
                 # The preserved value counts as a read, because every node copies it.
-                self._deduct_from_byte_budget(len(item.value))
-                value = item.value
-                content_type = item.content_type
+                self._deduct_from_byte_budget(len(current_item.value))
+                value = current_item.value
+                content_type = current_item.content_type
+        # The write's position within its revision. etcd's checksum depends on it.
         sub_revision = len(self._overlay.rows)
         if lease:
             self._require_and_track_lease(lease)
@@ -144,20 +134,20 @@ class EtcdTxnExecutor(TxnExecutor):
     def _make_no_such_key_error(self) -> TxnFailed:
         return TxnFailed(self._build_rejection(RejectionCode.NO_SUCH_KEY, "there is no such key"))
 
-    def _delete_keys(self, start: bytes, end: bytes | None, with_previous: bool) -> Sliced[EtcdResult]:
+    def _delete_keys(self, delete: EtcdDelete) -> Sliced[EtcdResult]:
         # Appending a NUL byte gives the next possible key.
-        is_single_key = end == start + b"\0"
+        is_single_key = delete.end == delete.start + b"\0"
         if is_single_key:
             self._budget.spend(CHANGE_COST)
-            rows = self._get_row_as_mapping(start)
-            self._overlay.remove(rows)
+            deleted_rows = self._get_row_as_mapping(delete.start)
+            self._overlay.remove(deleted_rows)
         else:
             self._budget.spend(RANGE_COST)
-            rows, _ = yield from self._delete_range(start, end)
+            deleted_rows, _ = yield from self._delete_range(delete.start, delete.end)
         previous_items: KeyItemPairs = ()
-        if with_previous:
-            previous_items = yield from self._collect_previous_items(rows)
-        return EtcdResult(self.revision, previous_items, len(rows))
+        if delete.with_previous:
+            previous_items = yield from self._collect_previous_items(deleted_rows)
+        return EtcdResult(self.revision, previous_items, count=len(deleted_rows))
 
     def _get_row_as_mapping(self, key: bytes) -> RowsByKey:
         """Return ``{key: row}``, or an empty dict if the key doesn't exist."""
@@ -193,14 +183,17 @@ class EtcdTxnExecutor(TxnExecutor):
         A large result is the collector itself, which decodes the rows lazily.
         """
         size_bytes = 0
-        while (rows_needed := collector.rows_needed) and (page := next(pages, None)) is not None:
+        while rows_needed := collector.rows_needed:
+            page = next(pages, None)
+            if page is None:
+                break
             # Split the page further, because it may have large values.
             for rows in paginate_rows(page[:rows_needed]):
                 matches = collector.add(rows)
-                page_bytes = collector.page_size_bytes(matches)
-                self._budget.spend((ROW_VISIT_COST + ROW_FETCH_COST) * len(rows) + read_cost(page_bytes))
-                size_bytes += page_bytes
-            # Scanning a page takes time even if few of its rows were needed.
+                matched_bytes = collector.page_size_bytes(matches)
+                self._budget.spend((ROW_VISIT_COST + ROW_FETCH_COST) * len(rows) + read_cost(matched_bytes))
+                size_bytes += matched_bytes
+            # The whole page was scanned, so it counts toward the time slice, even if few rows were needed.
             yield from self._budget.maybe_yield(uncharged_steps=SCAN_PAGE_ROWS)
         return tuple(collector) if size_bytes <= _MAX_COPIED_BYTES else collector
 

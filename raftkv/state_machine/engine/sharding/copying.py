@@ -1,17 +1,12 @@
-"""The source side of a shard move: reads shards in chunks for the target group to import (``moves.py``).
+"""The source side of a shard move: reads shards in chunks for the target Raft group to import (``moves.py``).
 
-A *group* is a Raft cluster that serves some of the shards. A *row* is a key's value and revisions, packed
-into bytes. Times are in the source's *cluster time*, its replicated clock. A copy has three phases:
+1. ``read_rows`` scans all rows (packed values and revisions), while the source still accepts writes.
+2. ``read_changed_rows`` reads the rows that have changed since, and is repeated until few remain.
+3. Once the shards are frozen, ``read_metadata_page`` reads their leases, idempotency keys and client
+   sessions.
+4. After the move, ``read_leftover_keys`` finds the keys that the source must delete.
 
-1. ``read_rows`` scans all rows, while the source still serves the shards and accepts writes.
-2. ``read_changed_rows`` sends the rows that have changed since, and is repeated until few remain.
-3. The shards are *frozen* (no longer served). ``read_metadata_page`` then reads the *metadata*, which isn't
-   stored in rows: leases, and the results that are stored for retries.
-
-After the move, ``read_leftover_keys`` finds the rows that the source must delete.
-
-Each chunk becomes an entry in the target's log, so a chunk ends once it reaches ``CHUNK_BYTES``. Its last row
-or result may overshoot that limit. This is safe, because that item has fit into a log entry before.
+All times are on the source's replicated clock.
 """
 
 from __future__ import annotations
@@ -29,18 +24,19 @@ from raftkv.state_machine.store.lease import MAX_TIME_MS, PAUSE_OFFSET_MS
 from raftkv.state_machine.store.locks import shard_of_stored_key
 from raftkv.state_machine.store.row import format_stored_key, unpack_lease_id, unpack_mod_revision
 
+# Each chunk becomes an entry in the target's log. Its last item may overshoot this limit, which is safe
+# because that item has fit into a log entry before.
 CHUNK_BYTES = 256 << 10
 # The maximum number of rows or changes scanned for one chunk, which takes about a millisecond.
 _MAX_SCANNED_PER_CHUNK = 2_000
-# A ``SweepShard`` step ends once the rows that it deletes reach this size. Freeing them takes 1 to 2 ms.
+# A batch of keys to delete ends once their rows reach this size. Freeing them takes 1 to 2 ms.
 _MAX_SWEEP_BYTES = 16 << 20
 # The size of a metadata page, which holds several chunks. Pages are large because reading each one sorts all
 # idempotency keys.
 _PAGE_BYTES = 4 << 20
 # The nominal size of a lease or an idempotency key, excluding its result. It accounts for processing time.
 _ITEM_OVERHEAD_BYTES = 200
-# The metadata sections, in reading order. The last two hold the results for retries: those with a
-# user-supplied idempotency key, and those identified by client and sequence number.
+# The metadata sections, in reading order.
 _LEASES, _IDEMPOTENCY_KEYS, _CLIENTS = range(3)
 # Stands in for the sequence number of a client that has no stored results. Real numbers start at 1.
 _NO_SEQ = 0
@@ -55,7 +51,7 @@ _Position = tuple[Any, ...]
 
 
 class _MetadataItem(NamedTuple):
-    """One lease or stored result to send."""
+    """One lease, idempotency key or part of a client session."""
 
     position: _Position
     shard: int
@@ -87,30 +83,27 @@ class _MetadataChunkBuilder:
 
 
 class ShardRowChunk(NamedTuple):
-    """A chunk of rows from the moving shards, and the leases of those rows, both grouped by shard.
-
-    ``revision`` and ``time_ms`` are the source's revision and cluster time when the rows were read.
-    ``next_cursor`` is the start of the next chunk: a key for ``read_rows`` (None at the end), or
-    ``(revision, offset)`` for ``read_changed_rows``. ``is_last`` means that there is nothing more to read for
-    now.
-    """
+    """A chunk of rows from the moving shards, and the leases of those rows, both grouped by shard."""
 
     rows: dict[int, list[MovedRow]]
     leases: dict[int, list[MovedLease]]
+    # The source's revision and time when the rows were read.
     revision: int
     time_ms: int
+    # A key for ``read_rows`` (None at the end), or ``(revision, offset)`` for ``read_changed_rows``.
     next_cursor: Any
+    # Whether there is nothing more to read for now.
     is_last: bool
 
 
 class ShardMetadataPage(NamedTuple):
     """A page of the shards' state that isn't stored in rows."""
 
-    # Each chunk is (shard, leases, idempotency keys, clients).
+    # Each chunk is (shard, leases, idempotency keys, client sessions).
     chunks: list[tuple[int, list[Any], list[Any], list[Any]]]
     # The start of the next page, or None on the last page.
     next_cursor: Any
-    # For each shard, the (revision, cluster time) at which it was frozen.
+    # For each shard, the (revision, time) at which it was frozen.
     frozen: dict[int, tuple[int, int]]
     # The source's next lease id.
     next_lease: int
@@ -129,10 +122,10 @@ def read_rows(state: MachineState, shards: Collection[int], start: bytes) -> Sha
 
     An empty chunk doesn't imply the end of the scan: check ``is_last``.
     """
-    rows: list[tuple[bytes, bytes | None]] = []
+    rows: list[MovedRow] = []
     size_bytes = 0
-    for visited, (key, row) in enumerate(state.store.iter_rows(start, None)):
-        if visited == _MAX_SCANNED_PER_CHUNK or size_bytes >= CHUNK_BYTES:
+    for scanned_count, (key, row) in enumerate(state.store.iter_rows(start, None)):
+        if scanned_count == _MAX_SCANNED_PER_CHUNK or size_bytes >= CHUNK_BYTES:
             return _build_row_chunk(state, rows, next_cursor=key, is_last=False)
         if shard_of_stored_key(key) in shards:
             rows.append((key, row))
@@ -152,12 +145,12 @@ def read_changed_rows(state: MachineState, shards: Collection[int], cursor: Sequ
     copied_revision, offset = cursor
     size_bytes = 0
     changes = state.store.history.changes_since(copied_revision, offset)
-    for visited, (revision, key, _, _) in enumerate(changes):
+    for scanned_count, (revision, key, _, _) in enumerate(changes):
         if revision != copied_revision + 1:
             # This is the first change of a later revision.
             copied_revision = revision - 1
             offset = 0
-        if visited == _MAX_SCANNED_PER_CHUNK or size_bytes >= CHUNK_BYTES:
+        if scanned_count == _MAX_SCANNED_PER_CHUNK or size_bytes >= CHUNK_BYTES:
             return _build_row_chunk(state, changed_rows.items(), (copied_revision, offset), is_last=False)
         offset += 1
         if key not in changed_rows and shard_of_stored_key(key) in shards:
@@ -178,13 +171,13 @@ def read_leftover_keys(
     """
     keys_by_shard: dict[int, list[bytes]] = {}
     keys_bytes = rows_bytes = 0
-    for visited, (key, row) in enumerate(state.store.iter_rows(start, None), 1):
+    for scanned_count, (key, row) in enumerate(state.store.iter_rows(start, None), 1):
         if (shard := shard_of_stored_key(key)) in shards:
             assert shard is not None
             keys_by_shard.setdefault(shard, []).append(key)
             keys_bytes += len(key)
             rows_bytes += len(row)
-        if visited == MAX_SWEEP_ITEMS or keys_bytes >= CHUNK_BYTES or rows_bytes >= _MAX_SWEEP_BYTES:
+        if scanned_count == MAX_SWEEP_ITEMS or keys_bytes >= CHUNK_BYTES or rows_bytes >= _MAX_SWEEP_BYTES:
             next_possible_key = key + b"\0"
             return keys_by_shard, next_possible_key
     return keys_by_shard, None
@@ -198,10 +191,8 @@ def read_metadata_page(
 ) -> ShardMetadataPage:
     """Read a page of metadata: the state that is missing from the row chunks, or may be outdated in them.
 
-    An *epoch* is the sequence number of a shard's move. ``copy_started_at_ms`` is the time at which the first
-    rows were read. ``cursor`` is the previous page's ``next_cursor``, or empty for the first page.
-
-    Raises ``ShardNotFrozenError`` if any of the shards can still change.
+    ``cursor`` is the previous page's ``next_cursor``, or empty for the first page. Raises
+    ``ShardNotFrozenError`` unless each shard is frozen for this move, which its epoch identifies.
     """
     assert state.shards is not None
     shard_states = {shard: state.shards.local_shards[shard] for shard in epoch_by_shard}
@@ -273,8 +264,8 @@ def _iter_idempotency_keys(
         if (first_shard := stored.first_matching_shard(moving_shards)) is not None
         and (_IDEMPOTENCY_KEYS, key) >= start
     ]
-    for key, shard, (time_ms, fingerprint_and_shards, result) in sorted(results):
-        if (age_ms := state.time_ms - time_ms) < RETENTION_MS:
+    for key, shard, (stored_at_ms, fingerprint_and_shards, result) in sorted(results):
+        if (age_ms := state.time_ms - stored_at_ms) < RETENTION_MS:
             values = (key, age_ms, fingerprint_and_shards, result)
             yield _MetadataItem((_IDEMPOTENCY_KEYS, key), shard, values, len(key) + len(result))
 
@@ -282,9 +273,9 @@ def _iter_idempotency_keys(
 def _iter_client_results(
     state: MachineState, shards: Sequence[int], start: _Position
 ) -> Iterator[_MetadataItem]:
-    """Yield the results of writes that clients identify by sequence number, one item per result.
+    """Yield the client sessions, split into one item per stored result.
 
-    A client without results gets an item too, because its low watermark tells the target which of the
+    A session without results gets an item too, because its low watermark tells the target which of the
     client's writes are finished, and must not be applied again.
     """
     moving_shards = dict.fromkeys(shards)  # an ordered set
@@ -300,7 +291,7 @@ def _iter_client_results(
             for seq, result in session.results
             if result.first_matching_shard(moving_shards) is not None
         )
-        # A client doesn't belong to a particular shard, so it travels with the first.
+        # A session doesn't belong to a particular shard, so put it in the first shard's chunks.
         shard = shards[0]
         if not moving_results:
             yield _make_client_item(session._replace(results=()), _NO_SEQ, shard)
@@ -317,13 +308,14 @@ def _make_client_item(session: ClientSessionRecord, seq: int, shard: int) -> _Me
 
 
 def _build_row_chunk(
-    state: MachineState, key_rows: Iterable[tuple[bytes, bytes | None]], next_cursor: Any, *, is_last: bool
+    state: MachineState, rows: Iterable[MovedRow], next_cursor: Any, *, is_last: bool
 ) -> ShardRowChunk:
     """Group rows by shard, and add their leases. Raises ``ShardPinnedError`` if a lease can't move."""
     rows_by_shard: dict[int, list[MovedRow]] = {}
     lease_ids_by_shard: dict[int, set[int]] = {}
-    first_sharded_id = _first_sharded_lease_id(state)
-    for key, row in key_rows:
+    assert state.shards is not None
+    first_sharded_id = state.shards.first_sharded_lease_id
+    for key, row in rows:
         shard = shard_of_stored_key(key)
         assert shard is not None
         rows_by_shard.setdefault(shard, []).append((key, row))
@@ -340,11 +332,6 @@ def _build_row_chunk(
     return ShardRowChunk(
         rows_by_shard, leases_by_shard, state.store.revision, state.time_ms, next_cursor, is_last
     )
-
-
-def _first_sharded_lease_id(state: MachineState) -> int:
-    assert state.shards is not None
-    return state.shards.first_sharded_lease_id
 
 
 def _export_lease(state: MachineState, lease_id: int) -> MovedLease:

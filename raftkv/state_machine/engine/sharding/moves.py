@@ -1,22 +1,13 @@
-"""Execution of the steps that move a shard from a source group to a target group.
+"""Execution of the steps that move a shard from one group (Raft cluster) to another.
 
-A *group* is a Raft cluster that serves some of the shards, and the *home cluster* is the group that
-coordinates moves. Each step is a command in one group's log, and identifies its move by a number, the
-*epoch*:
+The home cluster coordinates each move. It sends the steps to the two groups' logs, tagged with the move's
+sequence number (``epoch``):
 
-1. The target applies ``PrepareShard``, and then ``ImportShardChunk`` for each chunk of the shard. The *rows*
-   (stored values) come first, followed by *metadata chunks* with leases and idempotency keys.
+1. ``PrepareShard`` and ``ImportShardChunk`` copy the rows, leases and idempotency keys to the target.
 2. ``FreezeShard`` stops the source before the last chunks are read, and ``ActivateShard`` starts the target.
 3. ``DropShard`` and ``SweepShard`` clean up the source.
 
 ``AbortMove`` and ``UnfreezeShard`` abort a move. See ``state_machine/engine/shards.py`` for details.
-
-A move preserves these properties:
-
-- Rows keep their revisions, so entity tags and fencing tokens stay valid.
-- The target's revision is raised to at least the source's, so a key's revision never decreases.
-- Leases are paused while they can't be renewed, and resume in the target with their remaining time.
-- User-supplied idempotency keys keep their age. For client-generated keys, the retention period restarts.
 """
 
 from __future__ import annotations
@@ -51,25 +42,10 @@ from raftkv.state_machine.store.row import check_row, unpack_lease_id
 _CHUNK_NUMBERS_PER_COPY = 1 << 32
 
 
-def execute(state: MachineState, home_incarnation: str, step: ShardingStep) -> Result:
-    """Execute a sharding step that the home cluster sent, and store the updated shard state.
-
-    ``home_incarnation`` is the sender's cluster id, which changes when it is restored from a backup. A step
-    that is no longer valid is rejected with WRONG_STEP.
-    """
-    result: Result
+def execute(state: MachineState, home_cluster_id: str, step: ShardingStep) -> Result:
+    """Execute a step from the home cluster and save the shard state, or reject the step if it is outdated."""
     try:
-        if isinstance(step, steps.AnyMembershipStep):
-            rejection_reason = group_membership.execute(state, home_incarnation, step)
-            result = (
-                _reject_step(state, rejection_reason)
-                if rejection_reason
-                else EmptyResult(state.store.revision)
-            )
-        elif state.shards is not None and state.shards.accepts_steps_from(home_incarnation):
-            result = _execute_move_step(state, state.shards, step)
-        else:
-            result = _reject_step(state, "this cluster isn't a member of a store with that home cluster")
+        result = _dispatch_step(state, home_cluster_id, step)
     except ValueError as error:
         return MalformedResult(f"invalid sharding step: {error}")
     succeeded = isinstance(result, EmptyResult)
@@ -99,47 +75,44 @@ def load_shard_state(state: MachineState) -> None:
             state.leases.reset_and_pause_all()
 
 
-def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps.AnyMoveStep) -> Result:
+def _dispatch_step(state: MachineState, home_cluster_id: str, step: ShardingStep) -> Result:
+    if isinstance(step, steps.AnyMembershipStep):
+        if rejection_reason := group_membership.execute(state, home_cluster_id, step):
+            return _reject_step(state, rejection_reason)
+        return EmptyResult(state.store.revision)
+    if state.shards is None or not state.shards.accepts_steps_from(home_cluster_id):
+        return _reject_step(state, "this cluster isn't a member of a store with that home cluster")
+    return _execute_move_step(state, state.shards, step)
+
+
+def _execute_move_step(state: MachineState, group: GroupShardState, step: steps.AnyMoveStep) -> Result:
     if isinstance(step, steps.ImportShardChunk):
-        return _import_chunk(state, shards, step)
+        return _import_chunk(state, group, step)
     if isinstance(step, steps.SweepShard):
-        return _sweep_leftovers(state, shards, step)
+        return _sweep_leftovers(state, group, step)
     shard = step.shard
-    epoch = step.epoch
-    shard_state = shards.local_shards[shard]
-    if isinstance(step, steps.ActivateShard):
+    shard_state = group.local_shards[shard]
+    last_imported = shard_state.last_chunk_number
+    if isinstance(step, steps.ActivateShard) and last_imported != step.pieces:
         # Only a complete copy may be activated.
-        last_sent_chunk = step.pieces
-        last_imported_chunk = shard_state.last_chunk_number
-        if last_imported_chunk != last_sent_chunk:
-            return _reject_step(
-                state,
-                f"the last imported chunk of shard {shard} is {last_imported_chunk}, not {last_sent_chunk}",
-            )
-    new_shard_state = apply_move_step(shard_state, type(step), epoch)
+        return _reject_step(
+            state, f"the last imported chunk of shard {shard} is {last_imported}, not {step.pieces}"
+        )
+    new_shard_state = apply_move_step(shard_state, type(step), step.epoch)
     if new_shard_state is None:
         return _reject_step(
             state,
-            f"{step.op} of move {epoch} isn't allowed: "
+            f"{step.op} of move {step.epoch} isn't allowed: "
             f"shard {shard} is {shard_state.stage.name} in move {shard_state.epoch}",
         )
     match step:
         case steps.ActivateShard():
-            source_revision_at_freeze = step.frozen_at
-            source_time_at_freeze_ms = step.frozen_ms
-            state.store.revision = max(state.store.revision, source_revision_at_freeze)
-            state.leases.next_id = max(state.leases.next_id, step.next_lease)
-            new_shard_state = new_shard_state._replace(
-                left_previous_owner_revision=source_revision_at_freeze, arrival_revision=state.store.revision
-            )
-            # The leases' expiry times are still on the source's clock. If the source froze at 900 and this
-            # group is at 5,000, a lease that was to expire at 1,000 now expires at 5,100.
-            clock_difference_ms = state.time_ms - source_time_at_freeze_ms
-            state.leases.resume_shard(shard, clock_difference_ms)
+            new_shard_state = _activate_shard(state, new_shard_state, step)
         case steps.FreezeShard():
             new_shard_state = new_shard_state._replace(
                 frozen_revision=state.store.revision, frozen_at_ms=state.time_ms
             )
+            # A frozen shard's leases can't be renewed, so they must not expire.
             state.leases.pause_shard(shard, state.time_ms)
         case steps.UnfreezeShard():
             state.leases.resume_shard(shard, state.time_ms)
@@ -147,20 +120,36 @@ def _execute_move_step(state: MachineState, shards: GroupShardState, step: steps
             pass
         case _:
             assert_never(step)
-    shards.set_shard(shard, new_shard_state)
+    group.set_shard(shard, new_shard_state)
     return EmptyResult(state.store.revision)
 
 
-def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.ImportShardChunk) -> Result:
+def _activate_shard(
+    state: MachineState, shard_state: LocalShardState, step: steps.ActivateShard
+) -> LocalShardState:
+    # Catch up with the source's revision, so that a key's revision never decreases.
+    state.store.revision = max(state.store.revision, step.frozen_at)
+    state.leases.next_id = max(state.leases.next_id, step.next_lease)
+    # Leases keep their remaining time. If the source froze at 900 and this group's clock is at 5,000, a lease
+    # that was to expire at 1,000 now expires at 5,100.
+    clock_difference_ms = state.time_ms - step.frozen_ms
+    state.leases.resume_shard(step.shard, clock_difference_ms)
+    return shard_state._replace(
+        left_previous_owner_revision=step.frozen_at, arrival_revision=state.store.revision
+    )
+
+
+def _import_chunk(state: MachineState, group: GroupShardState, chunk: steps.ImportShardChunk) -> Result:
     """Store a chunk in the target group. All chunks must come from the same copy, and arrive in order."""
     shard = chunk.shard
     number = chunk.number
-    shard_state = shards.local_shards[chunk.shard]
+    shard_state = group.local_shards[chunk.shard]
     if not _expects_chunk(shard_state, chunk):
         return _reject_step(state, f"shard {shard} doesn't expect chunk {number} of move {chunk.epoch}")
-    _check_chunk(shards, chunk)
+    _check_chunk(group, chunk)
 
-    # Decode the records that deduplicate retried requests. This can fail, so it precedes all changes.
+    # Decoding can fail, so it precedes all changes. The retention period restarts for client sessions,
+    # whereas results under user-supplied idempotency keys keep their age.
     client_sessions = [
         _with_timestamps_reset(unpack_client_session(packed_session), state.time_ms)
         for packed_session in chunk.clients
@@ -175,13 +164,13 @@ def _import_chunk(state: MachineState, shards: GroupShardState, chunk: steps.Imp
         state.idempotency_keys.import_result(idempotency_key, result)
     for session in client_sessions:
         state.numbered_keys.merge_session(session)
-    shards.set_shard(shard, shard_state._replace(last_chunk_number=number))
+    group.set_shard(shard, shard_state._replace(last_chunk_number=number))
     return EmptyResult(state.store.revision)
 
 
 def _import_leases_and_rows(state: MachineState, chunk: steps.ImportShardChunk) -> None:
-    # The source marks the end of the rows with one chunk whose ``rows`` is None.
-    if chunk.rows is None:
+    is_end_of_rows = chunk.rows is None
+    if is_end_of_rows:
         # Drop the leases without keys, which may have expired or been revoked in the source during the copy.
         # This chunk and the following ones bring back those that still exist.
         for lease_id in state.leases.list_ids_without_keys(chunk.shard, state.store.leased_keys.key_counts):
@@ -191,6 +180,7 @@ def _import_leases_and_rows(state: MachineState, chunk: steps.ImportShardChunk) 
         # Pause the lease by moving its expiry into the far future. ``ActivateShard`` moves it back.
         paused_expiry_ms = PAUSE_OFFSET_MS + expires_at_ms
         state.leases.add(lease_id, Lease.from_packed_fields(ttl_ms, paused_expiry_ms, origin))
+    # Rows keep their revisions, so entity tags and fencing tokens stay valid.
     state.store.import_rows(chunk.rows or ())
 
 
@@ -199,7 +189,7 @@ def _expects_chunk(shard_state: LocalShardState, chunk: steps.ImportShardChunk) 
     if shard_state.stage is not ShardStage.STAGING or shard_state.epoch != chunk.epoch:
         return False
     if shard_state.may_have_keys:
-        # Leftovers from before this copy haven't been swept yet.
+        # Keys from before this copy must be deleted first, by ``SweepShard``.
         return False
     if shard_state.last_chunk_number:
         return chunk.number == shard_state.last_chunk_number + 1
@@ -207,10 +197,10 @@ def _expects_chunk(shard_state: LocalShardState, chunk: steps.ImportShardChunk) 
     return position_in_copy == 1
 
 
-def _check_chunk(shards: GroupShardState, chunk: steps.ImportShardChunk) -> None:
+def _check_chunk(group: GroupShardState, chunk: steps.ImportShardChunk) -> None:
     """Raise ValueError if the chunk has invalid rows or leases, which would make snapshots unreadable."""
     lease_ids = {lease_id for lease_id, _ttl_ms, _expires_at_ms, _origin in chunk.leases}
-    if any(shards.shard_of_lease(lease_id) != chunk.shard for lease_id in lease_ids):
+    if any(group.shard_of_lease(lease_id) != chunk.shard for lease_id in lease_ids):
         raise ValueError("a lease belongs to another shard")
     for key, row in chunk.rows or ():
         if shard_of_stored_key(key) != chunk.shard:
@@ -221,15 +211,15 @@ def _check_chunk(shards: GroupShardState, chunk: steps.ImportShardChunk) -> None
                 raise ValueError("a key's lease is missing from the chunk")
 
 
-def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.SweepShard) -> Result:
+def _sweep_leftovers(state: MachineState, group: GroupShardState, step: steps.SweepShard) -> Result:
     """Delete a batch of the rows that a finished or aborted move has left behind.
 
     Once all rows are gone, a step without keys deletes the leftover leases.
     """
     shard = step.shard
-    shard_state = shards.local_shards[step.shard]
-    is_in_use = shard_state.stage in (ShardStage.SERVING, ShardStage.FROZEN)
-    if is_in_use or shard_state.epoch != step.epoch or not shard_state.may_have_keys:
+    shard_state = group.local_shards[shard]
+    has_leftovers = shard_state.may_have_keys and not shard_state.has_complete_copy
+    if shard_state.epoch != step.epoch or not has_leftovers:
         return _reject_step(state, f"shard {shard} has no rows to sweep in move {step.epoch}")
     if any(shard_of_stored_key(key) != shard for key in step.keys):
         raise ValueError("a key belongs to another shard")
@@ -245,7 +235,7 @@ def _sweep_leftovers(state: MachineState, shards: GroupShardState, step: steps.S
         state.leases.remove(lease_id)
     # If leases remain, ``may_have_keys`` stays set, so that this step is repeated.
     if len(leftover_leases) <= steps.MAX_SWEEP_ITEMS:
-        shards.set_shard(shard, shard_state._replace(may_have_keys=False, last_chunk_number=0))
+        group.set_shard(shard, shard_state._replace(may_have_keys=False, last_chunk_number=0))
     return EmptyResult(state.store.revision)
 
 

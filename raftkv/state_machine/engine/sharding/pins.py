@@ -41,7 +41,8 @@ def collect_pins(state: MachineState, pinned_shards: dict[int, ShardPinSummary])
             if (shard := shard_of_stored_key(key)) is not None:
                 count, pins = pinned_shards.get(shard, (0, []))
                 if count < MAX_LISTED_PINS:
-                    pins.append((*_describe_key(key), lease_id, lease.ttl_ms))
+                    kind, name = _describe_key(key)
+                    pins.append((kind, name, lease_id, lease.ttl_ms))
                 pinned_shards[shard] = ShardPinSummary(count + 1, pins)
             yield
 
