@@ -1,13 +1,8 @@
 """Error handling for the archive file, a node's on-disk history. This code runs in the archive thread.
 
-- Proven corruption erases the file. The backfill then fetches the history from the other members.
-- Any other error may be transient, so it erases nothing, and *blocks* the archive instead. Unwritten events
-  are buffered in order. Reads fail until all of them are written, because they may include a purge (a request
-  to erase a key's old versions), and reads must not return purged values.
-- An unknown error may be a symptom of corruption, so it also triggers a scrub (a check of the whole file).
-
-Errors are translated for clients: ``RevisionCompacted`` means that the history is gone, and ``TimedOut`` that
-a retry may succeed.
+A corrupt file is erased, and its history is later fetched again from the other members. Any other error may
+be transient, so it only blocks the archive: writes are buffered in order, and reads fail, until a write
+succeeds.
 """
 
 from __future__ import annotations
@@ -26,7 +21,7 @@ logger = get_logger(__name__)
 
 T = TypeVar("T")
 
-# Changes that have waited this long for disk space are dropped, so that later changes can be written.
+# Key changes that wait this long for disk space are dropped, so that later ones can be written.
 _MAX_WAIT_FOR_SPACE_S = 60.0
 # Recovery is logged only after the archive has stayed unblocked for this long, because on a full disk small
 # writes may succeed between failures.
@@ -73,7 +68,7 @@ class ArchiveErrorGuard:
         # Why the file was erased; None once it has been recreated.
         self._erase_cause: LossCause | None = None
         self.corruption_count = 0
-        # Set by an unknown error, and cleared when the resulting scrub starts.
+        # Whether the whole file should be checked for corruption. Cleared when that check starts.
         self.needs_scrub = False
         # A description of the last unknown error; None once the recovery has been logged.
         self.unknown_error_reason: str | None = None
@@ -89,51 +84,48 @@ class ArchiveErrorGuard:
         """Write any buffered events, followed by ``batch``. File errors aren't raised.
 
         If the write fails or needs more than ``available_bytes`` of disk space, the events stay buffered for
-        the next call. Changes that use too much memory, or wait too long for space, are replaced with
-        ``skip_event``, which records in the file that the changes up to its revision are missing.
+        the next call, within a memory limit and a time limit.
         """
-        merged = batch if self._pending_batch is None else self._pending_batch.merge(batch)
-        self._pending_batch = merged
-        if merged.size_bytes > available_bytes:
+        pending = batch if self._pending_batch is None else self._pending_batch.merge(batch)
+        self._pending_batch = pending
+        now_s = batch.submitted_at_s
+        is_over_memory_limit = pending.memory_growth_bytes > self._max_pending_bytes
+        if pending.size_bytes > available_bytes:
             self._mark_blocked(sqlite.NO_SPACE)
+            if is_over_memory_limit or now_s - pending.submitted_at_s > _MAX_WAIT_FOR_SPACE_S:
+                self._drop_key_changes(pending, skip_event, now_s)
+            return
+        try:
+            self.run_guarded(lambda: self._file.write(pending.events, pending.revision), skip_event)
+        except (RevisionCompacted, TimedOut):
+            if is_over_memory_limit:
+                self._drop_key_changes(pending, skip_event, now_s)
         else:
-            with suppress(RevisionCompacted, TimedOut):
-                self.run_guarded(lambda: self._file.write(merged.events, merged.revision), skip_event)
-                self._pending_batch = None
-                self.blocked_reason = None
-                return
+            self._pending_batch = None
+            self.blocked_reason = None
 
-        # The events weren't written. Decide whether to keep buffering the changes among them.
-        lacks_space = self.blocked_reason == sqlite.NO_SPACE
-        waited_s = batch.submitted_at_s - merged.submitted_at_s
-        waited_too_long_for_space = (
-            lacks_space and waited_s > _MAX_WAIT_FOR_SPACE_S and merged.size_bytes > available_bytes
+    def _drop_key_changes(self, pending: FlushBatch, skip_event: RevisionSkipEvent, now_s: float) -> None:
+        """Replace the buffered key changes with ``skip_event``, which records the gap. Other events stay."""
+        logger.warning(
+            "The archive was blocked for too long: dropping its pending changes", reason=self.blocked_reason
         )
-        if merged.memory_growth_bytes > self._max_pending_bytes or waited_too_long_for_space:
-            logger.warning(
-                "The archive was blocked for too long: dropping its pending changes",
-                reason=self.blocked_reason,
-            )
-            retained_events = [event for event in merged.events if type(event) is not ChangeEvent]
-            cause = LossCause.SPACE if lacks_space else LossCause.BLOCKED
-            self._pending_batch = FlushBatch(
-                [*retained_events, skip_event._replace(cause=cause)],
-                merged.revision,
-                size_bytes=0,
-                memory_growth_bytes=0,
-                submitted_at_s=batch.submitted_at_s,
-            )
+        cause = LossCause.SPACE if self.blocked_reason == sqlite.NO_SPACE else LossCause.BLOCKED
+        events = [event for event in pending.events if type(event) is not ChangeEvent]
+        events_with_gap = [*events, skip_event._replace(cause=cause)]
+        self._pending_batch = FlushBatch(
+            events_with_gap, pending.revision, size_bytes=0, memory_growth_bytes=0, submitted_at_s=now_s
+        )
 
     def check_unblocked(self) -> None:
-        """Raise ``TimedOut`` if the archive is blocked."""
+        """Raise ``TimedOut`` while blocked: a read could return values that a buffered event must purge."""
         if (reason := self.blocked_reason) is not None:
             raise make_blocked_error(reason)
 
-    def run_guarded(self, call: Callable[[], T], skip_event: RevisionSkipEvent) -> T:
-        """Run the file operation ``call``, and return its result.
+    def run_guarded(self, operation: Callable[[], T], skip_event: RevisionSkipEvent) -> T:
+        """Run a file operation, and translate its errors for clients.
 
         If the file was erased, it is first recreated with ``skip_event`` as its first event. Raises
-        ``RevisionCompacted`` for corruption, and ``TimedOut`` for any other file error.
+        ``RevisionCompacted`` for corruption, and the retryable ``TimedOut`` for any other file error.
         """
         try:
             if self._erase_cause is not None:
@@ -141,29 +133,33 @@ class ArchiveErrorGuard:
                 self._file.erase()
                 self._file.write([skip_event._replace(cause=self._erase_cause)], skip_event.revision)
                 self._erase_cause = None
-            return call()
+            return operation()
         except (RaftkvError, OverflowError):
             # Caused by the request rather than the file, for example by a number too large for SQLite.
             raise
         except Exception as error:
-            if not sqlite.is_corruption(error):
-                reason = sqlite.describe_transient_error(error) or self._record_unknown_error(error)
-                # The next operation reopens the file and reloads its state.
-                self._file.close()
-                self._mark_blocked(reason)
-                raise make_blocked_error(reason) from None
-            if not self.is_erased:
-                logger.warning(
-                    "Can't use the archive: erasing it, and fetching it from the other members",
-                    file=str(self._file.path),
-                    reason=repr(error),
-                )
-            self.corruption_count += 1
-            self._erase_file(LossCause.DAMAGE)
-            raise RevisionCompacted(f"this node's archive has failed ({error}): try another node") from None
+            if sqlite.is_corruption(error):
+                self._erase_corrupt_file(error)
+                detail = f"this node's archive has failed ({error}): try another node"
+                raise RevisionCompacted(detail) from None
+            reason = sqlite.describe_transient_error(error) or self._record_unknown_error(error)
+            # The next operation reopens the file and reloads its state.
+            self._file.close()
+            self._mark_blocked(reason)
+            raise make_blocked_error(reason) from None
+
+    def _erase_corrupt_file(self, error: Exception) -> None:
+        if not self.is_erased:
+            logger.warning(
+                "Can't use the archive: erasing it, and fetching it from the other members",
+                file=str(self._file.path),
+                reason=repr(error),
+            )
+        self.corruption_count += 1
+        self._erase_file(LossCause.DAMAGE)
 
     def _record_unknown_error(self, error: Exception) -> str:
-        """Record an unknown error, request a scrub, and return a reason for ``make_blocked_error``."""
+        """Record an error that may be a symptom of corruption, and return its description for clients."""
         # Omit the error's message, because it may quote stored data, and clients see the reason.
         reason = f"an unexpected error has occurred ({type(error).__name__}, see its log)"
         if self.unknown_error_reason is None:
@@ -173,7 +169,7 @@ class ArchiveErrorGuard:
         return reason
 
     def erase_to_free_space(self) -> None:
-        """Erase the file to free disk space for the Raft log. The backfill restores it when space allows."""
+        """Erase the file to free disk space for the Raft log. It is fetched again when space allows."""
         logger.warning("Erasing the archive to free disk space for the log", file=str(self._file.path))
         self._erase_file(LossCause.SPACE)
 

@@ -3,9 +3,6 @@
 The archive is an undo log: for each change, it stores what the key held before. Changes are removed early
 when they are evicted to free space, or when an administrator purges a key's old versions. A node that has
 missed changes backfills them from other members, newest first.
-
-All times except ``cluster_ms`` are wall-clock times, adjusted so that they never decrease
-(``state_machine/engine/timeline.py``).
 """
 
 from __future__ import annotations
@@ -29,6 +26,7 @@ class ChangeRecord(NamedTuple):
     # The replaced row. None if the change created the key, or if the row was purged.
     old: bytes | None
     is_deletion: bool
+    # Wall-clock time, adjusted so that it never decreases (``state_machine/engine/timeline.py``).
     wall_ms: int
     # The time on the cluster's clock, which only advances while there is a leader. Used for expiry.
     cluster_ms: int
@@ -36,8 +34,8 @@ class ChangeRecord(NamedTuple):
     user: str
     # The order of the change within its revision, which is the same on all members.
     position: int
-    # Whether the change involves only leased values: it creates, updates or deletes a leased key, without
-    # adding or removing the lease. Such changes are evicted first.
+    # Whether the change creates, updates or deletes a leased key, without adding or removing the lease. Such
+    # changes are evicted first.
     is_leased: bool = False
 
 
@@ -57,10 +55,10 @@ class RangeGap(NamedTuple):
     start: bytes
     end: bytes
     until_revision: int
-    # The time of ``until_revision``, or a later time if the gap has been shortened.
+    # An upper bound on the time of ``until_revision``.
     wall_ms: int
-    # Whether only changes of leased keys were evicted. If so, all past values without a lease are still
-    # known, but it is unknown whether a key was leased or absent at other times.
+    # Whether only changes of leased keys were evicted. Past values without a lease are then still known, but
+    # a key that seems absent may have existed with a lease.
     is_leased_only: bool
 
     def contains_key(self, key: bytes) -> bool:
@@ -84,8 +82,8 @@ class RevisionSpan(NamedTuple):
     until_revision: int
     # Whether the backfill has ended. Until then, other members may have earlier changes.
     is_backfill_finished: bool
-    # Set if the backfill stopped partway through the changes of ``after_revision``. For example, 3 means that
-    # the changes at positions 0 to 2 have yet to be fetched.
+    # If the backfill stopped partway through ``after_revision``, the number of that revision's changes that
+    # have yet to be fetched: those at the positions below this one.
     resume_position: int = NO_PARTIAL_REVISION
 
     def with_end(self, revision: int) -> RevisionSpan:

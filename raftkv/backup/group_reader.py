@@ -42,14 +42,14 @@ class GroupReader:
 
         Raises ``RevisionCompacted`` only if none of the cluster's reachable nodes has the entries.
         """
-        try:
-            return self._request_from_pinned_cluster(
-                lambda client: client.snapshots.read_log(after_index)
-            ).data
-        except RevisionCompacted:
-            # Errors carry no cluster id, so this one may come from the wrong cluster. Ignore it, and query
-            # each node directly, checking its cluster id first.
-            error_to_raise: RaftkvError = Unreachable(f"no node of cluster {self._cluster_id} responds")
+        # Errors carry no cluster id, so ``RevisionCompacted`` may come from the wrong cluster.
+        with suppress(RevisionCompacted):
+            excerpt = self._request_from_pinned_cluster(lambda client: client.snapshots.read_log(after_index))
+            return excerpt.data
+        return self._read_log_from_any_member(after_index)
+
+    def _read_log_from_any_member(self, after_index: int) -> bytes:
+        error_to_raise: RaftkvError = Unreachable(f"no node of cluster {self._cluster_id} responds")
         for endpoint in self._client.endpoints:
             with suppress(RaftkvError), self._client.with_endpoints(endpoint) as node_client:
                 try:

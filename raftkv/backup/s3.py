@@ -79,7 +79,8 @@ def download(store: ObjectStore, name: str) -> bytes:
 
 def upload(store: ObjectStore, name: str, content: bytes | IO[bytes], mode: PutMode) -> None:
     """Upload an object, which becomes visible only when it is complete."""
-    if not isinstance(store, S3Store) or (isinstance(content, bytes) and len(content) <= _SMALL_UPLOAD_BYTES):
+    is_small = isinstance(content, bytes) and len(content) <= _SMALL_UPLOAD_BYTES
+    if is_small or not isinstance(store, S3Store):
         store.put(name, content, mode=mode)
         return
     long_timeout_store = S3Store(

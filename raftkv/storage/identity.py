@@ -41,9 +41,9 @@ _HEX_ID_PATTERN = re.compile(r"[0-9a-f]{16}")
 
 @dataclass(frozen=True, slots=True)
 class SeedDataMetadata:
-    """Describes the *seed data*: the snapshot that ``raftkv restore`` prepared for a new cluster.
+    """Describes the snapshot that ``raftkv restore`` prepared for all initial members of a new cluster.
 
-    All initial members must have the same data.
+    Their data must be identical.
     """
 
     # The SHA-256 of the data, in hexadecimal.
@@ -66,11 +66,11 @@ class NodeIdentity:
     directory: str
     # 16 hexadecimal digits, or "" until the node belongs to a cluster.
     cluster_id: str = ""
+    # The known members' peer addresses, used to contact them until the log has a membership.
     contacts: Mapping[NodeId, str] = field(default_factory=dict)
-    """The known members' peer addresses, used to contact them until the log has a membership."""
+    # The random ids of this node's recent incarnations in this cluster, keyed and ordered by their numbers.
     runs: Mapping[int, str] = field(default_factory=dict)
-    """The random id of each known incarnation in this cluster, keyed and ordered by its number."""
-    # The seed data from a restore, until the node has joined a cluster.
+    # Set by a restore, and cleared once the node has joined a cluster.
     starting_data: SeedDataMetadata | None = None
 
     def __post_init__(self) -> None:
@@ -130,8 +130,7 @@ def format_member_replacement_advice(node: str) -> str:
 def read_identity(files: FileSystem, directory: Path) -> NodeIdentity | None:
     """Read the identity file, or return None if it doesn't exist.
 
-    Raises ``FatalNodeError`` with exit code 65 if the file is corrupt, 73 if it is unreadable, or 78 if a
-    newer release wrote it.
+    Raises ``FatalNodeError`` if the file is corrupt, unreadable, or from a newer release.
     """
     path = directory / IDENTITY_NAME
     try:
@@ -159,8 +158,7 @@ def write_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -
     fields = {"version": _VERSION, **asdict(identity)}
     # Store pairs, because a JSON object can't have integer keys.
     fields["runs"] = list(identity.runs.items())
-    # Round-trip through JSON, so that the checksum covers the fields as they will be read (lists, not
-    # tuples).
+    # Round-trip through JSON, so that the checksum covers the fields as they will be read.
     fields = json.loads(json.dumps(fields))
     document = {"identity": fields, "crc32c": google_crc32c.value(_canonical_json(fields))}
     path = directory / IDENTITY_NAME
@@ -184,19 +182,21 @@ def write_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -
 
 
 def _decode_identity(fields: Mapping[str, Any]) -> NodeIdentity:
-    seed_data = fields["starting_data"]
-    if seed_data is not None:
-        last_entry = SnapshotMeta(**seed_data["last"])
-        cluster_ids = tuple(seed_data["cluster_ids"])
-        min_revision = seed_data.get("min_revision", 0)
-        seed_data = SeedDataMetadata(seed_data["checksum"], last_entry, cluster_ids, min_revision)
+    restored_data = None
+    if (restored_fields := fields["starting_data"]) is not None:
+        restored_data = SeedDataMetadata(
+            checksum=restored_fields["checksum"],
+            last=SnapshotMeta(**restored_fields["last"]),
+            cluster_ids=tuple(restored_fields["cluster_ids"]),
+            min_revision=restored_fields.get("min_revision", 0),
+        )
     return NodeIdentity(
         node_id=NodeId(fields["node_id"]),
         directory=fields["directory"],
         cluster_id=fields["cluster_id"],
         contacts=dict(fields["contacts"]),
         runs=dict(fields["runs"]),
-        starting_data=seed_data,
+        starting_data=restored_data,
     )
 
 

@@ -1,18 +1,15 @@
-"""Write-ahead log (WAL) recovery: rebuilding a node's term, vote and entries from its segment files.
+"""Rebuilds a node's term, vote and log entries at startup, by replaying its write-ahead log (WAL).
 
-A segment holds *batches* of records (``record.py``). A crash may leave the last batch incomplete, which is a
-*torn tail*. A log *position* is an entry's index, term and timestamp, represented as a ``SnapshotMeta``;
-``NO_SNAPSHOT`` is the position before index 1.
+The WAL is a series of segment files, which hold batches of records (``record.py``). A crash may leave the
+last batch incomplete (a torn tail). Recovery is read-only; ``Wal.open_for_append`` acts on the result.
 
-Recovery is read-only; ``Wal.open_for_append`` acts on the result. It checks these invariants:
+Recovery never guesses. It raises ``FatalNodeError`` with the file and offset, unless all of this holds:
 
 - Segments and batches are numbered consecutively.
 - Each entry either extends the log, or replaces an existing entry and all later entries (Raft paper, section
   5.3).
 - Terms never decrease along the log.
-- If the oldest segments were removed, the first remaining segment records the log position at its start.
-
-Recovery never guesses: any violation raises ``FatalNodeError`` (exit code 65) with the file and offset.
+- If the oldest segments were removed, the first remaining segment records where in the log it starts.
 """
 
 from __future__ import annotations
@@ -91,9 +88,9 @@ class LogTermTracker:
 
     @property
     def last_position(self) -> SnapshotMeta:
-        """The position of the last entry, or the boundary if the log is empty."""
-        tail = self.tail
-        return SnapshotMeta(tail.index, tail.term, tail.time_ms)
+        """The index, term and timestamp of the last entry, or the boundary if the log is empty."""
+        last = self.tail
+        return SnapshotMeta(last.index, last.term, last.time_ms)
 
     def term_at(self, index: Index) -> Term | None:
         """Return the term of the entry or boundary at ``index``, or None if ``index`` is out of range."""
@@ -231,7 +228,7 @@ class WalRecoveryState:
     # The scan of the last segment, or None if there are no segments.
     last_scan: SegmentScan | None = None
     batch_count: int = 0
-    # The number of records, excluding COMMIT records.
+    # The number of records, excluding the COMMIT record that ends each batch.
     record_count: int = 0
     # The total size of all segments, excluding any torn tail.
     total_bytes: int = 0
@@ -256,9 +253,10 @@ class WalRecoveryState:
         header = scan.header
         is_first_after_compaction = not self.segments and header.number > 1
         self.awaits_start_position = is_first_after_compaction
-        # Without a start position, this check has to wait until after the first batch.
+        # After compaction, the log's start is unknown until the first batch has been replayed.
         if not self.awaits_start_position:
             self._check_first_index(scan)
+        # ``NO_SNAPSHOT`` is the position before index 1.
         preceding_position = NO_SNAPSHOT if header.first_index == 1 else None
         self.segments.append(SegmentInfo(scan.path, preceding_position))
         self.last_scan = scan
@@ -326,9 +324,9 @@ class WalRecoveryState:
             raise corruption_error(path, record.offset, problem)
 
     def _apply_entry(self, path: Path, record: WalRecord, entry: Entry) -> None:
-        previous_tail = self.log.term_tracker.tail
+        previous_last = self.log.term_tracker.tail
         if not self.log.try_append_or_replace(entry):
-            problem = f"entry {entry.index} comes after entry {previous_tail.index}"
+            problem = f"entry {entry.index} comes after entry {previous_last.index}"
             raise corruption_error(path, record.offset, problem)
         entries = self.log.entries
         previous_term = entries[-2].term if len(entries) > 1 else self.log.boundary.term

@@ -262,10 +262,10 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
         self._is_done = False
         try:
             header = self._read(FILE_HEADER_BYTES)
-            self.owner, position = decode_file_header(
+            self.owner, meta_fields = decode_file_header(
                 _HEADER_LAYOUT, MAGIC, header, path, CorruptSnapshotError
             )
-            index, term, time_ms = position
+            index, term, time_ms = meta_fields
             self.meta = SnapshotMeta(Index(index), Term(term), time_ms)
             if verify_file_name and (name := snapshot_name(self.meta)) != path.name:
                 raise CorruptSnapshotError(path, 0, f"according to its header, the file's name is {name}")

@@ -1,8 +1,7 @@
 """Compaction of a continuous backup: merging small log segments and selecting expired objects.
 
-A *chain* is one cluster's snapshots and log segments. A restore loads a snapshot and replays the segments
-after it. A segment holds the entries ``(after_index, last_index]``, and spans the Unix times ``since_ms`` to
-``until_ms``. A snapshot is stored in chunks, and is complete once its final chunk exists.
+A restore loads a snapshot and replays the log segments after it, so older objects eventually become
+unnecessary. Each cluster's objects (a ``BackupChain``) are compacted separately.
 
 Every step is safe to interrupt or to run in two processes concurrently, because an object is deleted only
 after it has expired or other objects supersede it.
@@ -29,7 +28,7 @@ MIN_RETAINED_SNAPSHOTS = 2
 
 _MAX_MERGED_BYTES = 4 << 20  # after compression
 
-# The age at which a snapshot without a final chunk counts as an abandoned upload.
+# Snapshots are uploaded in chunks. An upload that lacks its final chunk at this age counts as abandoned.
 _ABANDONED_UPLOAD_AGE_MS = 86_400_000
 _FULL_BUCKET_ABANDONED_UPLOAD_AGE_MS = 600_000
 
@@ -43,30 +42,26 @@ def find_expired_objects(
     then always retained. With ``is_bucket_full``, more objects expire: the spare snapshot, and segments older
     than ``cutoff_ms`` that can't be restored because earlier objects were lost.
     """
-    restorable_periods = chain.list_restore_windows()
-    restorable_until_ms = 0
-    first_needed_segment = None
-    if restorable_periods:
-        restorable_until_ms = restorable_periods[-1].until_ms
-        first_needed_segment = chain.find_last_segment_starting_by(min(cutoff_ms, restorable_until_ms))
+    restore_windows = chain.list_restore_windows()
+    restorable_until_ms = restore_windows[-1].until_ms if restore_windows else 0
+    is_log_expired = bool(chain.segments) and all(segment.until_ms < cutoff_ms for segment in chain.segments)
 
     retained_snapshots = chain.snapshots
     expired_segments: list[LogSegmentInfo] = []
-    has_whole_log_expired = bool(chain.segments) and all(
-        segment.until_ms < cutoff_ms for segment in chain.segments
-    )
-    if not is_cluster_active and has_whole_log_expired:
-        # The cluster has left the store, and its whole backup has expired.
+    if is_log_expired and not is_cluster_active:
         retained_snapshots = []
         expired_segments = list(chain.segments)
-    elif first_needed_segment is not None:
-        min_snapshots = 1 if is_bucket_full else MIN_RETAINED_SNAPSHOTS
-        retained_snapshots, expired_segments = _plan_retention(chain, first_needed_segment, min_snapshots)
+    elif restore_windows:
+        retained_snapshots, expired_segments = _plan_retention(
+            chain,
+            retain_since_ms=min(cutoff_ms, restorable_until_ms),
+            min_snapshots=1 if is_bucket_full else MIN_RETAINED_SNAPSHOTS,
+        )
+
     if is_bucket_full and is_cluster_active:
-        # Segments after the last restorable time are useless. Keep the newest, so a restore reports the loss.
-        expired_segments += [
-            segment for segment in chain.segments[:-1] if restorable_until_ms < segment.until_ms < cutoff_ms
-        ]
+        # Keep the newest segment even if it can't be restored, so that a restore reports the loss.
+        unrestorable = [segment for segment in chain.segments[:-1] if segment.until_ms > restorable_until_ms]
+        expired_segments += [segment for segment in unrestorable if segment.until_ms < cutoff_ms]
 
     if is_bucket_full:
         abandoned_before_ms = max(cutoff_ms, now_ms - _FULL_BUCKET_ABANDONED_UPLOAD_AGE_MS)
@@ -77,23 +72,20 @@ def find_expired_objects(
 
 
 def _plan_retention(
-    chain: BackupChain, first_needed: LogSegmentInfo, min_snapshots: int
+    chain: BackupChain, retain_since_ms: int, min_snapshots: int
 ) -> tuple[list[StoredSnapshotInfo], list[LogSegmentInfo]]:
-    """Return the snapshots to retain and the segments to delete, keeping ``first_needed`` restorable.
-
-    For example, take snapshots at the indexes 100, 200 and 300, and let ``first_needed`` start after 350.
-    A restore needs only snapshot 300, but a ``min_snapshots`` of 2 also retains 200. The segments up to
-    index 200 are then deleted.
-    """
-    # A restore starts from the newest snapshot before ``first_needed``. All later snapshots are needed too.
-    needed_count = 0
-    for snapshot in reversed(chain.snapshots):
-        needed_count += 1
-        if snapshot.last_index <= first_needed.after_index:
-            break
-    else:
-        # No snapshot is that old, so nothing expires.
+    """Return the snapshots to retain and the segments to delete, keeping ``retain_since_ms`` restorable."""
+    first_needed = chain.find_last_segment_starting_by(retain_since_ms)
+    if first_needed is None:
         return chain.snapshots, []
+    earlier_snapshots = [
+        snapshot for snapshot in chain.snapshots if snapshot.last_index <= first_needed.after_index
+    ]
+    if not earlier_snapshots:
+        return chain.snapshots, []
+
+    # A restore starts from the newest of the earlier snapshots. All later ones are needed too.
+    needed_count = len(chain.snapshots) - chain.snapshots.index(earlier_snapshots[-1])
     retained_count = max(needed_count, min_snapshots)
     retained_snapshots = chain.snapshots[-retained_count:]
     expired_segments = [
@@ -150,8 +142,7 @@ def _plan_merges(segments: Sequence[LogSegmentInfo], now_ms: int) -> Iterator[li
             continue
         for contiguous_segments in split_at_gaps(window_segments):
             for batch in _split_by_size(contiguous_segments):
-                # NB: A batch can have gaps, because an overlapping segment that covers them may be in the
-                # previous batch.
+                # Split at gaps again: a long segment that bridged a gap may have gone to the previous batch.
                 yield from (gap_free for gap_free in split_at_gaps(batch) if len(gap_free) > 1)
 
 
@@ -172,21 +163,19 @@ def _merge_into_one_segment(
     bucket: BackupBucket, chain: BackupChain, batch: Sequence[LogSegmentInfo]
 ) -> None:
     """Write the batch's entries as one segment, and then delete the original segments."""
-    # An excerpt is a segment's decoded content. Its ``previous`` identifies the entry before its first one.
-    excerpts = list(read_segments(bucket, chain, batch))
-    preceding_entry = excerpts[0].previous
+    decoded_segments = list(read_segments(bucket, chain, batch))
+    preceding_entry = decoded_segments[0].previous
     entries: list[Entry] = []
-    for excerpt in excerpts:
+    for decoded in decoded_segments:
         # Segments may overlap, so skip the entries that are already collected.
         last_collected_index = preceding_entry.index + len(entries)
-        overlap_count = last_collected_index - excerpt.previous.index
-        entries += excerpt.entries[overlap_count:]
-    # The version of the command set that is needed to apply the entries.
-    feature_level = max(excerpt.level for excerpt in excerpts)
+        overlap_count = last_collected_index - decoded.previous.index
+        entries += decoded.entries[overlap_count:]
+    feature_level = max(decoded.level for decoded in decoded_segments)
     until_ms = max(segment.until_ms for segment in batch)
     since_ms = min(segment.since_ms for segment in batch)
-    merged_excerpt = LogExcerpt(preceding_entry, tuple(entries), feature_level, until_ms)
-    write_segment(bucket, chain, merged_excerpt, since_ms)
+    merged_segment = LogExcerpt(preceding_entry, tuple(entries), feature_level, until_ms)
+    write_segment(bucket, chain, merged_segment, since_ms)
 
     # If one segment already covered the whole batch, it has the merged segment's name and must stay.
     last_index = preceding_entry.index + len(entries)

@@ -1,8 +1,4 @@
-"""``ClusterCopier`` continuously copies one cluster's log to a backup, and takes periodic snapshots.
-
-A backup consists of objects in a bucket, or of files in a directory. Each batch of log entries is stored as
-one object, a *segment*. ``BackupChain`` lists a cluster's segments and snapshots. The *latest restore point*
-is the most recent time at which the backup had caught up with the cluster and was restorable.
+"""Continuously copies one cluster's log to a backup as segments, and takes periodic snapshots.
 
 Log copying continues while a snapshot is uploaded, so that every point in time stays restorable. A gap arises
 if the cluster has already compacted the next entries, or if stored objects are lost. The backup then resumes
@@ -87,7 +83,7 @@ class ClusterCopier:
 
         # Whether the backup has the snapshot and segments needed to restore the last copied entry.
         self.is_restorable = False
-        # The time of the latest restore point according to ``clock``, or None if none is known.
+        # The latest restore point: when, by ``clock``, the backup was last both caught up and restorable.
         self.restorable_until_s: float | None = None
         # The log index of the latest restore point. Reset to None when objects are lost.
         self.restorable_index: int | None = None
@@ -165,9 +161,7 @@ class ClusterCopier:
             self._is_segment_forced = True
         has_more = self._copy_next_segment(self._last_copied_position)
         if self._snapshot_future is None and self._is_snapshot_due():
-            # The log copy continues from where it is, so it doesn't need this snapshot's position.
-            unused_meta_future = Future[SnapshotMeta]()
-            self._snapshot_future = run_in_daemon_thread(self._copy_snapshot, unused_meta_future)
+            self._start_background_snapshot()
         return has_more
 
     def _start_from_new_snapshot(self) -> SnapshotMeta:
@@ -177,13 +171,17 @@ class ClusterCopier:
         """
         self.is_restorable = False
         self.restorable_index = None
-        meta_future = Future[SnapshotMeta]()
-        self._snapshot_future = run_in_daemon_thread(self._copy_snapshot, meta_future)
+        meta_future = self._start_background_snapshot()
         try:
             return meta_future.result()
         except Exception:
             self._snapshot_future = None
             raise
+
+    def _start_background_snapshot(self) -> Future[SnapshotMeta]:
+        meta_future = Future[SnapshotMeta]()
+        self._snapshot_future = run_in_daemon_thread(self._copy_snapshot, meta_future)
+        return meta_future
 
     def _collect_finished_snapshot(self) -> None:
         """If the background snapshot has finished, record its success or raise its error."""

@@ -13,6 +13,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Container, Mapping
 from math import inf
+from typing import NamedTuple
 
 from raftkv.backup.continuous import compaction
 from raftkv.backup.continuous.bucket import BackupBucket, UnreadableObjectError
@@ -37,6 +38,11 @@ _MAX_READS_PER_SCRUB = 25
 # 5,000 KiB (50 s) are reread every 150 s.
 _REREAD_BYTES_PER_S = 100 << 10
 _REREAD_OBJECTS_PER_S = 1
+
+
+class _RestorePoint(NamedTuple):
+    copier: ClusterCopier
+    log_index: int
 
 
 class BackupMaintenance:
@@ -88,58 +94,55 @@ class BackupMaintenance:
         interval_s = min(_MAX_LISTING_AGE_S, len(self._listed_sizes) / _LISTED_OBJECTS_PER_S)
         if not force and not self.is_bucket_full and self._clock() < self._listed_at_s + interval_s:
             return
-        sizes = self.list_objects_and_report_losses()
-        if self._find_missing_objects(sizes):
+        listing = self.list_objects_and_report_losses()
+        if self._find_missing_objects(listing):
             # A listing can miss segments while another process merges them, so confirm with a second listing.
-            sizes = self.list_objects_and_report_losses()
-        if missing := self._find_missing_objects(sizes):
-            more = f", and so are {len(missing) - 1:,} more" if len(missing) > 1 else ""
+            listing = self.list_objects_and_report_losses()
+        if missing := self._find_missing_objects(listing):
+            others_clause = f", and so are {len(missing) - 1:,} more" if len(missing) > 1 else ""
             self._metrics.losses.inc()
             self._warn(
-                f"{self._bucket.url}: the object {missing[0]} is missing{more}, so some restore points may "
-                "be lost. Make sure that no other program or lifecycle rule deletes objects there"
+                f"{self._bucket.url}: the object {missing[0]} is missing{others_clause}, so some restore "
+                "points may be lost. Make sure that no other program or lifecycle rule deletes objects there"
             )
-        self._listed_sizes = sizes
+        self._listed_sizes = listing
         self._listed_at_s = self._clock()
         self._has_pruned_since_listing = False
-        self._corrupt_objects &= frozenset(sizes)
+        self._corrupt_objects &= frozenset(listing)
         # New objects are due for scrubbing immediately.
-        self._scrub_due_at_s = {name: self._scrub_due_at_s.get(name, self._listed_at_s) for name in sizes}
+        self._scrub_due_at_s = {name: self._scrub_due_at_s.get(name, self._listed_at_s) for name in listing}
 
     def list_objects_and_report_losses(self) -> dict[str, int]:
         """List the bucket, and notify each copier whose latest restore point is lost.
 
         Such a copier then takes a new snapshot. Returns the listing, as object sizes by name.
         """
-        # NB: Read each restore point's log index (None if there is none) before listing, so that the listing
-        # includes every object that the restore point depends on.
+        # NB: Read the restore points first, so that the listing includes every object that they depend on.
         restore_points = {
-            cluster_id: (copier, copier.restorable_index)
+            cluster_id: _RestorePoint(copier, log_index)
             for cluster_id, copier in self._get_copiers().items()
-            if copier
+            if copier and (log_index := copier.restorable_index) is not None
         }
-        sizes = self._list_objects_and_refresh_retention()
-        if self._find_unrestorable_chains(restore_points, sizes):
+        listing = self._list_objects_and_refresh_retention()
+        if self._find_unrestorable_chains(restore_points, listing):
             # A listing can miss segments while another process merges them, so confirm with a second listing.
-            sizes = self._list_objects_and_refresh_retention()
-            for copier, chain in self._find_unrestorable_chains(restore_points, sizes):
+            listing = self._list_objects_and_refresh_retention()
+            for copier, chain in self._find_unrestorable_chains(restore_points, listing):
                 self._metrics.losses.inc()
                 copier.on_objects_lost(chain)
-        return sizes
+        return listing
 
     def _find_unrestorable_chains(
-        self, restore_points: Mapping[str, tuple[ClusterCopier, int | None]], sizes: dict[str, int]
+        self, restore_points: Mapping[str, _RestorePoint], listing: dict[str, int]
     ) -> list[tuple[ClusterCopier, BackupChain]]:
         """Return the chains whose listed objects don't reach their restore point, each with its copier."""
-        chains = self._build_intact_chains(sizes)
+        chains = self._build_intact_chains(listing)
         unrestorable = []
-        for cluster_id, (copier, log_index) in restore_points.items():
-            if log_index is None:
-                continue
+        for cluster_id, restore_point in restore_points.items():
             empty_chain = BackupChain(home_cluster_id="", cluster_id=cluster_id)
             chain = chains.get(cluster_id, empty_chain)
-            if chain.plan_restore(log_index) is None:
-                unrestorable.append((copier, chain))
+            if chain.plan_restore(restore_point.log_index) is None:
+                unrestorable.append((restore_point.copier, chain))
         return unrestorable
 
     def prune_and_merge(self) -> None:
@@ -199,9 +202,9 @@ class BackupMaintenance:
 
     def _list_objects_and_refresh_retention(self) -> dict[str, int]:
         """Return the sizes of all segments and chunks, by name."""
-        sizes = self._bucket.list_object_sizes()
-        self._retention.refresh_from_listing(sizes)
-        return {name: size for name, size in sizes.items() if is_backup_object(name)}
+        listing = self._bucket.list_object_sizes()
+        self._retention.refresh_from_listing(listing)
+        return {name: size for name, size in listing.items() if is_backup_object(name)}
 
     def _verify_object(self, name: str) -> bool:
         """Read an object, record any corruption, and return whether the object is intact."""
@@ -240,15 +243,17 @@ class BackupMaintenance:
                 listed_chain, self._corrupt_objects | unreadable_chunks
             )
             expired = self._find_expired_objects(intact_chain, aggressive=aggressive)
-            unreadable_chunk = self._find_unreadable_retained_chunk(intact_chain, expired)
+            unreadable_chunk = self._find_unreadable_retained_chunk(intact_chain, set(expired))
             if unreadable_chunk is None:
                 break
             unreadable_chunks.add(unreadable_chunk)
 
-        for name in self._find_expired_corrupt_segments(listed_chain, intact_chain, expired):
-            expired[name] = None  # Add to the ordered set.
-        self._listed_sizes = {name: size for name, size in self._listed_sizes.items() if name not in expired}
-        self._bucket.delete(list(expired))
+        expired += self._find_expired_corrupt_segments(listed_chain, intact_chain, set(expired))
+        unique_expired = dict.fromkeys(expired)
+        self._listed_sizes = {
+            name: size for name, size in self._listed_sizes.items() if name not in unique_expired
+        }
+        self._bucket.delete(list(unique_expired))
 
     def _find_unreadable_retained_chunk(self, chain: BackupChain, expired: Container[str]) -> str | None:
         """Read back the oldest retained snapshot, and return its first unreadable chunk, or None.
@@ -284,19 +289,18 @@ class BackupMaintenance:
         ]
         return [name for name in earlier_names if name in self._corrupt_objects]
 
-    def _find_expired_objects(self, chain: BackupChain, *, aggressive: bool) -> dict[str, None]:
-        """Return the names of expired objects in deletion order, using a dict as an ordered set."""
+    def _find_expired_objects(self, chain: BackupChain, *, aggressive: bool) -> list[str]:
+        """Return the names of expired objects in deletion order."""
         retain_ms = self._retention.duration_ms
         if retain_ms is None:
-            return {}
+            return []
         # Ages are normally measured from the newest segment. A full bucket accepts no new segments, so use
         # the real time, or nothing more would expire.
         now_ms = int(time.time() * 1000) if aggressive else self._get_age_reference_time_ms(chain)
         is_active = chain.cluster_id in self._get_copiers()
-        expired_names = compaction.find_expired_objects(
+        return compaction.find_expired_objects(
             chain, now_ms - retain_ms, now_ms, is_cluster_active=is_active, is_bucket_full=aggressive
         )
-        return dict.fromkeys(expired_names)
 
     def _get_age_reference_time_ms(self, chain: BackupChain) -> int:
         """Return the current Unix time for calculating the age of a chain's objects.
@@ -309,30 +313,29 @@ class BackupMaintenance:
             return now_ms
         return min(now_ms, chain.newest_segment.until_ms if chain.newest_segment else 0)
 
-    def _find_missing_objects(self, sizes: dict[str, int]) -> list[str]:
+    def _find_missing_objects(self, listing: dict[str, int]) -> list[str]:
         """Return the objects that disappeared since the last listing without being merged or expiring."""
-        unlisted_names = self._listed_sizes.keys() - sizes.keys()
+        unlisted_names = self._listed_sizes.keys() - listing.keys()
         if not unlisted_names:
             return []
-        current_chains = group_into_chains(sizes)
+        current_chains = group_into_chains(listing)
         missing = []
-        # ``combined_chain`` has the objects of both listings, and ``current_chain`` only the current ones.
-        for cluster_id, combined_chain in group_into_chains(self._listed_sizes | sizes).items():
-            empty_chain = BackupChain(combined_chain.home_cluster_id, cluster_id)
+        for cluster_id, chain_of_both_listings in group_into_chains(self._listed_sizes | listing).items():
+            empty_chain = BackupChain(chain_of_both_listings.home_cluster_id, cluster_id)
             current_chain = current_chains.get(cluster_id, empty_chain)
-            unmerged_names = _exclude_merged_segments(unlisted_names, combined_chain, current_chain)
+            unmerged_names = _exclude_merged_segments(unlisted_names, chain_of_both_listings, current_chain)
             # Another backup process may have deleted expired objects, possibly aggressively.
-            intact_chain = compaction.exclude_unusable_objects(combined_chain, self._corrupt_objects)
-            expired = self._find_expired_objects(intact_chain, aggressive=True)
+            intact_chain = compaction.exclude_unusable_objects(chain_of_both_listings, self._corrupt_objects)
+            expired = set(self._find_expired_objects(intact_chain, aggressive=True))
             missing += [name for name in unmerged_names if name not in expired]
         # Corrupt objects have already been reported.
         return [name for name in missing if name not in self._corrupt_objects]
 
-    def _build_intact_chains(self, sizes: dict[str, int]) -> dict[str, BackupChain]:
+    def _build_intact_chains(self, listing: dict[str, int]) -> dict[str, BackupChain]:
         """Group the listed objects by cluster id, without incomplete snapshots or known corrupt objects."""
         return {
             cluster_id: compaction.exclude_unusable_objects(chain, self._corrupt_objects)
-            for cluster_id, chain in group_into_chains(sizes).items()
+            for cluster_id, chain in group_into_chains(listing).items()
         }
 
 

@@ -1,20 +1,11 @@
 """Point-in-time recovery: builds an ordinary backup file from a continuous backup.
 
-A sharded store consists of several clusters, also called *groups*. The first, the *home cluster*, has the
-*shard table*, which lists the groups and their shards. An unsharded store has only the home cluster.
+A cluster is rebuilt by replaying its log on top of a snapshot, until an entry is later than the target time.
+The result doesn't depend on objects that are added to the backup afterwards, so all members of a new cluster
+start with the same data.
 
-Each cluster is rebuilt by replaying its log on top of a snapshot, which produces one *part* of the backup
-file. A *chain* (``BackupChain``) lists the snapshots and log segments of one cluster. A segment holds the
-entries ``(after_index, last_index]``, and covers the time from ``since_ms`` to ``until_ms``. All ``*_ms``
-values are Unix times.
-
-- Replay stops before the first entry whose timestamp is later than the target time. The result doesn't depend
-  on objects that are added to the backup afterwards, so all members of a new cluster start with the same
-  data.
-- The home cluster's shard table at the target time determines which groups are restored.
-- The groups' clocks differ, and their logs end at different times. If a group has handed over a shard that
-  the receiving group doesn't have yet, the sender's replay stops before the handover entry, so that every
-  shard is in at least one part.
+A sharded store has several clusters. Its home cluster is replayed first, because its shard table lists the
+others (as ``groups``). All ``*_ms`` values are Unix times.
 """
 
 from __future__ import annotations
@@ -48,7 +39,7 @@ from raftkv.state_machine.engine.shards import STATE_KEY, LocalShardState, Shard
 from raftkv.state_machine.store.ring import SHARDS
 from raftkv.storage.snapshot import SnapshotEncoder, SnapshotReader
 
-# Limits both the search for an earlier restore point and the search for parts that cover all shards.
+# Limits both the search for an earlier restore point and the replays that recover missing shards.
 _MAX_REPLAY_ATTEMPTS = 50
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -73,15 +64,16 @@ class _NotRestorableError(Exception):
 
 @dataclass
 class _ReplayedPart:
-    """One part of the backup file: a cluster's snapshot after replay, in ``file``, and its shard state."""
+    """A cluster after replay: its new snapshot, in ``file``, and its shard state."""
 
+    # The cluster's snapshots and log segments in the bucket.
     chain: BackupChain
     file: IO[bytes]
 
-    # The group's name, or "" if the store isn't sharded.
+    # The cluster's name in the shard table, or "" if the store isn't sharded.
     group_name: str
 
-    # The state of each shard in this group, by shard number.
+    # The state of each shard in this cluster, by shard number.
     local_shards: Sequence[LocalShardState]
     # The shard table, or None if the cluster has none, as in an unsharded store.
     shard_table: ShardOwnerTable | None
@@ -94,6 +86,25 @@ class _ReplayedPart:
     # that was added before the replayed entries, the snapshot's index.
     cluster_added_indexes: dict[str, int]
 
+    def to_backup_part(self) -> BackupPart:
+        return BackupPart(
+            display_path=Path(), group=self.group_name, file=self.file, offset=0, size_bytes=self.file.tell()
+        )
+
+    def update_shard_state(self, machine: KvMachine, index: int) -> None:
+        """Copy the machine's shard state and shard table, attributing any changes to the entry ``index``."""
+        if machine.shards is not None:
+            new_shards = list(machine.shards.local_shards)
+            for shard, (old, new) in enumerate(zip(self.local_shards, new_shards, strict=True)):
+                if (old.stage, old.epoch) != (new.stage, new.epoch):
+                    self.shard_change_indexes[shard] = index
+            self.group_name = machine.shards.group_name
+            self.local_shards = new_shards
+        if (item := machine.store.get(TABLE_KEY)) is not None:
+            self.shard_table = ShardOwnerTable.decode(item.value)
+            for group in self.shard_table.groups.values():
+                self.cluster_added_indexes.setdefault(group.cluster_id, index)
+
 
 @contextmanager
 def open_backup_at(
@@ -101,26 +112,22 @@ def open_backup_at(
 ) -> Iterator[tuple[IO[bytes], str]]:
     """Yield a temporary backup file with the state at ``target_time``, and the restored time as text.
 
-    If ``target_time`` is None, each group is replayed to the end of its backup. Raises ``BackupError`` and
-    ``FatalNodeError``.
+    A ``target_time`` of None means the end of the backup. Raises ``BackupError`` and ``FatalNodeError``.
     """
     target_ms = None if target_time is None else (target_time - _EPOCH) // timedelta(milliseconds=1)
     with ExitStack() as temp_files:
         with translate_os_errors("the backup can't be written to TMPDIR"):
-            parts = _BackupReplayer(bucket, temp_files, progress).replay_to_time(target_ms)
-            home_part = parts[0]
-            file = home_part.file
-            if home_part.shard_table is not None:
-                # The backup file of a sharded store is a tar file with one snapshot per group.
+            clusters = _BackupReplayer(bucket, temp_files, progress).replay_to_time(target_ms)
+            home_cluster = clusters[0]
+            file = home_cluster.file
+            if home_cluster.shard_table is not None:
+                # The backup file of a sharded store is a tar file with one snapshot per cluster.
                 file = temp_files.enter_context(tempfile.TemporaryFile())
-                tar_parts = [
-                    BackupPart(Path(), part.group_name, part.file, offset=0, size_bytes=part.file.tell())
-                    for part in parts
-                ]
-                write_tar(tar_parts, file)
+                write_tar([cluster.to_backup_part() for cluster in clusters], file)
             file.flush()
         if target_ms is None:
-            target_ms = min(part.chain.newest_segment.until_ms for part in parts if part.chain.newest_segment)
+            newest_segments = [cluster.chain.newest_segment for cluster in clusters]
+            target_ms = min(segment.until_ms for segment in newest_segments if segment)
         yield file, format_timestamp(target_ms)
 
 
@@ -140,7 +147,7 @@ class _BackupReplayer:
     """
 
     def __init__(self, bucket: BackupBucket, temp_files: ExitStack, progress: Progress | None) -> None:
-        """List the bucket. The replayed parts' files stay open until ``temp_files`` is closed."""
+        """List the bucket. The replayed clusters' files stay open until ``temp_files`` is closed."""
         self._bucket = bucket
         self._temp_files = temp_files
         self._progress = progress
@@ -185,12 +192,12 @@ class _BackupReplayer:
         return self._chains.get(cluster_id, BackupChain(self._home_cluster_id, cluster_id))
 
     def list_restore_windows(self) -> list[RestoreWindow]:
-        """Return the home cluster's restore windows, minus the times that another group can't restore."""
+        """Return the time ranges in which every cluster that then belonged to the store can be restored."""
         windows = self._get_chain(self._home_cluster_id).list_restore_windows()
         if not windows or len(self._chains) == 1:
             return windows
-        # A group's backup may cover less time because the group was added or removed, or because objects are
-        # missing. Only the home cluster's shard table distinguishes these cases.
+        # A cluster's backup may cover less time because the cluster was added or removed, or because objects
+        # are missing. Only the shard table distinguishes these cases.
         start_ms = windows[0].since_ms
         end_ms = windows[-1].until_ms
         ids_at_start = self._find_cluster_ids_at(start_ms)
@@ -198,7 +205,7 @@ class _BackupReplayer:
         for cluster_id in self._chains.keys() | ids_at_start | ids_at_end:
             chain = self._get_chain(cluster_id)
             allowed_windows = chain.list_restore_windows()
-            # A group doesn't limit the result before it was added or after it was removed.
+            # A cluster needs no backup for the time before it was added or after it was removed.
             if cluster_id not in ids_at_start:
                 # A segment's ``since_ms`` is 0 if its start time is unknown.
                 segment_times_ms = [segment.since_ms or segment.until_ms for segment in chain.segments]
@@ -212,9 +219,7 @@ class _BackupReplayer:
     def _find_cluster_ids_at(self, target_ms: int | None) -> set[str]:
         """Return the store's cluster ids at ``target_ms``, or all known ids if that time isn't restorable."""
         try:
-            table = self._replay_cluster(
-                self._home_cluster_id, "the cluster", target_ms, index_limits={}
-            ).shard_table
+            table = self._replay_cluster(self._home_cluster_id, "the cluster", target_ms).shard_table
         except _NotRestorableError:
             return set(self._chains)
         finally:
@@ -224,7 +229,7 @@ class _BackupReplayer:
         return {self._home_cluster_id} | {group.cluster_id for group in table.groups.values()}
 
     def replay_to_time(self, target_ms: int | None) -> list[_ReplayedPart]:
-        """Replay all clusters to ``target_ms``, and return their parts, with the home cluster's first.
+        """Replay all clusters to ``target_ms``, and return them, with the home cluster first.
 
         On failure, raises ``BackupError`` with a message that suggests the nearest restore points.
         """
@@ -262,15 +267,15 @@ class _BackupReplayer:
         return "Try an earlier moment"
 
     def _find_next_restore_point(self, target_ms: int) -> int | None:
-        """Return the latest time at which a group's gap around ``target_ms`` ends, or None.
+        """Return when the last of the clusters' backups resumes after a gap around ``target_ms``, or None.
 
-        Groups that have no later restore point are ignored.
+        Clusters that have no later restore point are ignored.
         """
         gap_ends_ms = []
         for chain in self._chains.values():
             is_home_cluster = chain.cluster_id == self._home_cluster_id
             if not is_home_cluster and not chain.find_last_segment_starting_by(target_ms):
-                # This group's backup hadn't started by the target time.
+                # This cluster's backup hadn't started by the target time.
                 continue
             remaining_windows = [
                 window for window in chain.list_restore_windows() if window.until_ms >= target_ms
@@ -280,103 +285,101 @@ class _BackupReplayer:
         return max(gap_ends_ms, default=None)
 
     def _replay_all_clusters(self, target_ms: int | None) -> list[_ReplayedPart]:
-        """Return parts that together cover all shards, with the home cluster's part first.
+        """Replay the clusters so that together they have all shards. Return them, home cluster first.
 
-        If a shard is in no part because it was being moved, the cluster that is furthest ahead in the move is
-        replayed again to an earlier index. For example, group A drops a shard in entry 90, but the backup of
-        group B ends before B has received it. A is then replayed only up to entry 89.
+        Their clocks differ, and their logs end at different times, so a moving shard can go missing. For
+        example, A drops a shard in entry 90, but B's backup ends before B has received it. A is then replayed
+        again, only up to entry 89.
 
         Raises ``_NotRestorableError``.
         """
-        # For each cluster that must stop early, the index of the last entry to apply.
-        index_limits: dict[str, int] = {}
-        # By cluster id. A part is reused in later attempts, unless its cluster gets a new limit.
-        parts: dict[str, _ReplayedPart] = {}
+        home_id = self._home_cluster_id
+        max_index_by_id: dict[str, int] = {}
+        replayed_by_id: dict[str, _ReplayedPart] = {}
         for _ in range(_MAX_REPLAY_ATTEMPTS):
-            if self._home_cluster_id not in parts:
-                parts[self._home_cluster_id] = self._replay_cluster(
-                    self._home_cluster_id, "the cluster", target_ms, index_limits
+            if home_id not in replayed_by_id:
+                replayed_by_id[home_id] = self._replay_cluster(
+                    home_id, "the cluster", target_ms, max_index_by_id.get(home_id)
                 )
-            home_part = parts[self._home_cluster_id]
-            if home_part.shard_table is None:
-                return [home_part]
-            group_names = {group.cluster_id: name for name, group in home_part.shard_table.groups.items()}
-            for cluster_id, group_name in group_names.items():
-                if cluster_id not in parts:
-                    parts[cluster_id] = self._replay_other_group(
-                        home_part, cluster_id, group_name, target_ms, index_limits
+            home_cluster = replayed_by_id[home_id]
+            if home_cluster.shard_table is None:
+                return [home_cluster]
+
+            clusters = [home_cluster]
+            names_by_id = {group.cluster_id: name for name, group in home_cluster.shard_table.groups.items()}
+            for cluster_id, name in names_by_id.items():
+                if cluster_id not in replayed_by_id:
+                    replayed_by_id[cluster_id] = self._replay_other_group(
+                        home_cluster, cluster_id, name, target_ms, max_index_by_id.get(cluster_id)
                     )
-            other_parts = [
-                parts[cluster_id] for cluster_id in group_names if cluster_id != self._home_cluster_id
-            ]
-            ordered_parts = [home_part, *other_parts]
-            new_limits = _find_index_limits(ordered_parts)
-            if not new_limits:
-                return ordered_parts
-            index_limits.update(new_limits)
-            for cluster_id in new_limits:
-                parts.pop(cluster_id).file.close()
+                if cluster_id != home_id:
+                    clusters.append(replayed_by_id[cluster_id])
+
+            rewinds = _find_index_limits(clusters)
+            if not rewinds:
+                return clusters
+            for cluster_id, max_index in rewinds.items():
+                max_index_by_id[cluster_id] = max_index
+                replayed_by_id.pop(cluster_id).file.close()
         raise _NotRestorableError(
-            "some shards are missing from all groups", _find_last_restore_point(home_part.chain, target_ms)
+            "some shards are missing from all groups", _find_last_restore_point(home_cluster.chain, target_ms)
         )
 
     def _replay_other_group(
         self,
-        home_part: _ReplayedPart,
+        home_cluster: _ReplayedPart,
         cluster_id: str,
         group_name: str,
         target_ms: int | None,
-        index_limits: dict[str, int],
+        max_index: int | None,
     ) -> _ReplayedPart:
-        """Replay a group other than the home cluster. Raises ``_NotRestorableError``."""
         try:
-            return self._replay_cluster(cluster_id, f"group {group_name}", target_ms, index_limits)
+            return self._replay_cluster(cluster_id, f"group {group_name}", target_ms, max_index)
         except _NotRestorableError as error:
             if error.earlier_candidate_ms is None:
-                # The group has no earlier restore point, but the store may have one from before it was added.
+                # The store may still have a restore point from before this cluster was added.
                 error.earlier_candidate_ms = _find_last_restore_point(
-                    home_part.chain, target_ms, before_index=home_part.cluster_added_indexes[cluster_id]
+                    home_cluster.chain, target_ms, before_index=home_cluster.cluster_added_indexes[cluster_id]
                 )
             raise
 
     def _replay_cluster(
-        self, cluster_id: str, label: str, target_ms: int | None, index_limits: dict[str, int]
+        self, cluster_id: str, display_name: str, target_ms: int | None, max_index: int | None = None
     ) -> _ReplayedPart:
-        """Replay one cluster up to its index in ``index_limits``, if any, and otherwise to ``target_ms``.
+        """Replay one cluster up to the entry ``max_index``, if given, and otherwise to ``target_ms``.
 
-        ``label`` identifies the cluster in error messages. Raises ``_NotRestorableError``.
+        Raises ``_NotRestorableError``.
         """
         while True:
             chain = self._get_chain(cluster_id)
             try:
-                last_index = index_limits.get(cluster_id)
-                if last_index is None:
+                last_index: int | None
+                if max_index is not None:
+                    last_index = max_index
+                elif target_ms is not None:
                     last_index = self._find_last_index_to_apply(chain, target_ms)
-                if last_index is not None and (plan := chain.plan_restore(last_index)) is not None:
-                    snapshot, segments = plan
-                    return self._replay_from_snapshot(chain, snapshot, segments, last_index)
+                else:
+                    last_index = self._find_last_backed_up_index(chain)
+                if last_index is None or (plan := chain.plan_restore(last_index)) is None:
+                    reason = _explain_why_not_restorable(chain, display_name, target_ms)
+                    raise _NotRestorableError(reason, _find_last_restore_point(chain, target_ms, max_index))
+                snapshot, segments = plan
+                return self._replay_from_snapshot(chain, snapshot, segments, last_index)
             except UnreadableObjectError as error:
                 # Retry without this object, because an older snapshot or a merged segment may replace it.
                 self._unreadable_objects[error.name] = error
                 self._refresh_listing()
-                continue
-            earlier_candidate_ms = _find_last_restore_point(chain, target_ms, index_limits.get(cluster_id))
-            raise _NotRestorableError(
-                _explain_why_not_restorable(chain, label, target_ms), earlier_candidate_ms
-            )
 
-    def _find_last_index_to_apply(self, chain: BackupChain, target_ms: int | None) -> int | None:
-        """Return the index of the last entry to apply for ``target_ms``, or None if it can't be determined.
-
-        Raises ``UnreadableObjectError``.
-        """
+    def _find_last_backed_up_index(self, chain: BackupChain) -> int | None:
         # Include unreadable segments, so that corruption at the end of the backup doesn't go unnoticed.
-        if target_ms is None:
-            # The names alone give the index ranges, so the sizes in this listing are placeholders.
-            unreadable_sizes = dict.fromkeys(self._unreadable_objects, 0)
-            unreadable_chain = group_into_chains(unreadable_sizes).get(chain.cluster_id)
-            unreadable_segments = unreadable_chain.segments if unreadable_chain else []
-            return max((segment.last_index for segment in chain.segments + unreadable_segments), default=None)
+        # Their names alone give their index ranges.
+        placeholder_sizes = dict.fromkeys(self._unreadable_objects, 0)
+        unreadable_chain = group_into_chains(placeholder_sizes).get(chain.cluster_id)
+        unreadable_segments = unreadable_chain.segments if unreadable_chain else []
+        return max((segment.last_index for segment in chain.segments + unreadable_segments), default=None)
+
+    def _find_last_index_to_apply(self, chain: BackupChain, target_ms: int) -> int | None:
+        """Return the log's last index at ``target_ms``, if known. Raises ``UnreadableObjectError``."""
         # The listing narrows the index down to a range, and the entries' timestamps give the exact index.
         bounds = chain.find_index_bounds_at(target_ms)
         if bounds is None:
@@ -417,7 +420,7 @@ class _BackupReplayer:
         machine, reader = self._load_snapshot(chain, snapshot)
         last_applied = reader.meta
         file = self._temp_files.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-        part = _ReplayedPart(
+        cluster = _ReplayedPart(
             chain,
             file,
             group_name="",
@@ -426,7 +429,7 @@ class _BackupReplayer:
             shard_change_indexes=[last_applied.index] * SHARDS,
             cluster_added_indexes={},
         )
-        _copy_shard_state_to_part(part, machine, last_applied.index)
+        cluster.update_shard_state(machine, last_applied.index)
         copied_revisions = _get_shard_state_revisions(machine)
         entry_count = last_index - last_applied.index
         with track_progress(self._progress, "log entries applied", entry_count) as advance:
@@ -435,7 +438,7 @@ class _BackupReplayer:
                     machine.apply(entry.time_ms, entry.data)
                 last_applied = get_entry_position(entry)
                 if (revisions := _get_shard_state_revisions(machine)) != copied_revisions:
-                    _copy_shard_state_to_part(part, machine, last_applied.index)
+                    cluster.update_shard_state(machine, last_applied.index)
                     copied_revisions = revisions
                 advance(1)
         encoder = SnapshotEncoder(reader.owner, last_applied)
@@ -443,7 +446,7 @@ class _BackupReplayer:
         # The export also yields empty chunks, which must be skipped.
         file.writelines(map(encoder.encode_chunk, filter(None, machine.export())))
         file.write(encoder.encode_trailer())
-        return part
+        return cluster
 
     def _load_snapshot(
         self, chain: BackupChain, snapshot: StoredSnapshotInfo
@@ -473,13 +476,13 @@ class _BackupReplayer:
                     raise BackupError(f"{reader.path}: {error}. Use the release that wrote it") from error
 
 
-def _explain_why_not_restorable(chain: BackupChain, label: str, target_ms: int | None) -> str:
+def _explain_why_not_restorable(chain: BackupChain, display_name: str, target_ms: int | None) -> str:
     if target_ms is not None:
         if chain.newest_segment is not None and target_ms > chain.newest_segment.until_ms:
-            return f"the backup of {label} ends before it"
+            return f"the backup of {display_name} ends before it"
         if chain.segments and chain.find_last_segment_starting_by(target_ms) is None:
-            return f"the backup of {label} has nothing that old"
-    return f"a snapshot or log entries of {label} are missing"
+            return f"the backup of {display_name} has nothing that old"
+    return f"a snapshot or log entries of {display_name} are missing"
 
 
 def _intersect_windows(
@@ -507,47 +510,33 @@ def _get_shard_state_revisions(machine: KvMachine) -> tuple[int, int]:
     return machine.store.mod_revision(STATE_KEY), machine.store.mod_revision(TABLE_KEY)
 
 
-def _copy_shard_state_to_part(part: _ReplayedPart, machine: KvMachine, index: int) -> None:
-    """Copy the machine's shard state and shard table to ``part``, attributing any changes to ``index``."""
-    if machine.shards is not None:
-        for shard, (old, new) in enumerate(zip(part.local_shards, machine.shards.local_shards, strict=True)):
-            if (old.stage, old.epoch) != (new.stage, new.epoch):
-                part.shard_change_indexes[shard] = index
-        part.group_name = machine.shards.group_name
-        part.local_shards = list(machine.shards.local_shards)
-    if (item := machine.store.get(TABLE_KEY)) is not None:
-        part.shard_table = ShardOwnerTable.decode(item.value)
-        for group in part.shard_table.groups.values():
-            part.cluster_added_indexes.setdefault(group.cluster_id, index)
-
-
-def _find_index_limits(parts: Sequence[_ReplayedPart]) -> dict[str, int]:
-    """Find the clusters that were replayed so far into a shard move that no part has the shard.
+def _find_index_limits(clusters: Sequence[_ReplayedPart]) -> dict[str, int]:
+    """For each shard that no cluster has, plan to undo the latest step of its move.
 
     Returns a mapping from cluster id to the index of the last entry that may be applied.
     """
-    index_limits: dict[str, int] = {}
+    max_index_by_id: dict[str, int] = {}
     for shard in range(SHARDS):
-        states = [part.local_shards[shard] for part in parts]
-        # Epoch 0 leaves the shard table out of the decision, so that only the parts are compared.
-        if find_part_for_shard(states, table_epoch=0) is not None:
-            continue
-        furthest_part = _find_part_furthest_in_move(parts, shard)
-        cluster_id = furthest_part.chain.cluster_id
-        index_before_change = furthest_part.shard_change_indexes[shard] - 1
-        index_limits[cluster_id] = min(index_before_change, index_limits.get(cluster_id, index_before_change))
-    return index_limits
+        states = [cluster.local_shards[shard] for cluster in clusters]
+        # Epoch 0 leaves the shard table out of the decision.
+        is_missing = find_part_for_shard(states, table_epoch=0) is None
+        if is_missing:
+            cluster_to_rewind = _find_part_furthest_in_move(clusters, shard)
+            cluster_id = cluster_to_rewind.chain.cluster_id
+            max_index = cluster_to_rewind.shard_change_indexes[shard] - 1
+            max_index_by_id[cluster_id] = min(max_index, max_index_by_id.get(cluster_id, max_index))
+    return max_index_by_id
 
 
-def _find_part_furthest_in_move(parts: Sequence[_ReplayedPart], shard: int) -> _ReplayedPart:
-    """Return the part with the highest epoch for ``shard``. On a tie, prefer one that has dropped it."""
+def _find_part_furthest_in_move(clusters: Sequence[_ReplayedPart], shard: int) -> _ReplayedPart:
+    """Return the cluster with the highest epoch for ``shard``. On a tie, prefer one that has dropped it."""
 
-    def get_move_progress(part: _ReplayedPart) -> tuple[int, bool]:
-        state = part.local_shards[shard]
+    def get_move_progress(cluster: _ReplayedPart) -> tuple[int, bool]:
+        state = cluster.local_shards[shard]
         has_dropped_shard = state.stage is ShardStage.NONE
         return state.epoch, has_dropped_shard
 
-    return max(parts, key=get_move_progress)
+    return max(clusters, key=get_move_progress)
 
 
 def _find_last_restore_point(

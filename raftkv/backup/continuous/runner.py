@@ -1,16 +1,12 @@
-"""The threads and the shutdown of a continuous backup (``raftkv backup --follow``).
+"""Runs a continuous backup (``raftkv backup --follow``) of all Raft groups of a store.
 
-A store consists of one or more clusters, called *groups*. The first, the *home cluster*, has the shard table,
-which lists all groups. A *chain* (``BackupChain``) is the catalog of one group's objects in the bucket.
-
-- The discovery thread polls the shard table, and starts a copy thread for each group.
+- The discovery thread polls the home cluster's shard table, and starts a copy thread for each listed group.
 - Each copy thread runs a ``ClusterCopier``, which stores the group's log and snapshots in the bucket.
 - The maintenance thread checks, merges and deletes stored objects.
-- The thread that calls ``ContinuousBackup.run`` waits for a stop signal, and re-raises the other threads'
-  errors.
+- The caller of ``ContinuousBackup.run`` waits for a stop signal, and re-raises the other threads' errors.
 
-After a stop signal, copying continues until the *final writes*, those acknowledged before the signal, can be
-restored. All timestamps in this module are values of ``time.monotonic()``.
+After a stop signal, copying continues until the final writes acknowledged before it can be restored. All
+timestamps in this module are values of ``time.monotonic()``.
 """
 
 from __future__ import annotations
@@ -56,6 +52,7 @@ _MAX_READY_LAG_S = 60.0
 
 # The ``WarningThrottle`` topic of warnings that aren't about a single group.
 _GENERAL_TOPIC = ""
+_RETRY_SUFFIX = ". Trying again"
 
 T = TypeVar("T")
 
@@ -250,7 +247,7 @@ class ContinuousBackup:
             (group.last_warning for group in lagging_groups if group.last_warning), self._last_general_warning
         )
         warning_note = (
-            f". The last warning was: {last_warning.removesuffix('. Trying again')}" if last_warning else ""
+            f". The last warning was: {last_warning.removesuffix(_RETRY_SUFFIX)}" if last_warning else ""
         )
         return BackupError(
             f"The last writes weren't copied {deadline_text}, so {self._bucket.url} {consequence}. Run this "
@@ -301,7 +298,7 @@ class ContinuousBackup:
         # Avoid a duplicate warning: the home cluster's copier usually fails too, and reports the cause.
         if is_stale and not self._groups[self._home_cluster_id].last_warning:
             self._report_failure(
-                self._diagnose_replaced_cluster() or f"the cluster can't be read: {error}. Trying again"
+                self._diagnose_replaced_cluster() or f"the cluster can't be read: {error}{_RETRY_SUFFIX}"
             )
 
     def _recheck_final_writes_in_bucket(self) -> bool:
@@ -320,7 +317,7 @@ class ContinuousBackup:
             except (DestinationUnavailable, DestinationFull, RaftkvError) as error:
                 if isinstance(error, RaftkvError) and not is_transient(error):
                     raise
-                self._report_failure(f"the backup can't start: {str(error).rstrip('.')}. Trying again")
+                self._report_failure(f"the backup can't start: {str(error).rstrip('.')}{_RETRY_SUFFIX}")
                 self._sleep_between_polls(POLL_INTERVAL_S)
             else:
                 self._last_general_warning = None
@@ -335,7 +332,7 @@ class ContinuousBackup:
             time.sleep(_STOP_POLL_INTERVAL_S)
 
     def _claim_bucket(self) -> dict[str, BackupChain]:
-        """Mark the bucket as owned by this store, and return its existing chains by cluster id.
+        """Mark the bucket as owned by this store, and return the backups that it already has, by cluster id.
 
         Raises ``BackupDivergedError`` if the bucket belongs to another store.
         """
@@ -388,9 +385,7 @@ class ContinuousBackup:
                     if not group.copier:
                         group.copier = self._create_copier(group, chain)
                     copier = group.copier
-
-                    has_final_writes = group.is_restorable_to(self._stop_requested_at_s)
-                    if not has_final_writes:
+                    if not group.is_restorable_to(self._stop_requested_at_s):
                         # During shutdown, store a log segment even if it is empty, so that an idle group's
                         # restore point advances past the stop signal.
                         has_more_work = copier.copy_new_entries(force_segment=self._stop_requested.is_set())
@@ -423,11 +418,10 @@ class ContinuousBackup:
     def _run_maintenance_loop(self) -> None:
         while not self._stop_requested.wait(MAINTENANCE_INTERVAL_S):
             with self._warn_on_failure("the backup can't be checked"):
-                # The owner marker is the object in which ``_claim_bucket`` stores the home cluster's id. If
-                # it is missing or changed, other objects may be gone too.
-                lacks_owner_marker = self._bucket.read_owner_cluster_id() != self._home_cluster_id
-                self._maintenance.refresh_listing_if_due(force=lacks_owner_marker)
-                if lacks_owner_marker:
+                # If the record of the bucket's owner is missing or changed, other objects may be gone too.
+                has_lost_ownership = self._bucket.read_owner_cluster_id() != self._home_cluster_id
+                self._maintenance.refresh_listing_if_due(force=has_lost_ownership)
+                if has_lost_ownership:
                     self._claim_bucket()
             with self._warn_on_failure("old objects weren't merged or deleted"):
                 self._maintenance.prune_and_merge()
@@ -452,12 +446,12 @@ class ContinuousBackup:
             )
             self._report_failure(f"{prefix}: {error}. {advice}", group)
         except BackupError as error:
-            self._report_failure(f"{prefix}: {error}. Trying again", group)
+            self._report_failure(f"{prefix}: {error}{_RETRY_SUFFIX}", group)
         except RaftkvError as error:
             is_home_group = group is self._groups.get(self._home_cluster_id)
             reason = self._diagnose_replaced_cluster() if is_home_group else None
             if not reason:
-                reason = f"{error}".rstrip(".") + ". Trying again"
+                reason = str(error).rstrip(".") + _RETRY_SUFFIX
             self._report_failure(f"{prefix}: {reason}", group)
 
     def _diagnose_replaced_cluster(self) -> str | None:
