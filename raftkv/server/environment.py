@@ -41,7 +41,10 @@ class LogWriter(Storage, Protocol):
     """The writer of the write-ahead log. Implemented by ``storage.disk.WalWriterThread``."""
 
     def finalize_and_remove_through(self, index: Index, on_done: Callable[[], None]) -> None:
-        """Compact the log: queue the removal of segments up to ``index``, which snapshots must cover."""
+        """Make the entries through ``index`` irreplaceable, and queue the removal of their segments.
+
+        Snapshots must cover these entries.
+        """
         ...
 
     def discard_through(self, index: Index) -> None:

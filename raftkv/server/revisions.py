@@ -1,7 +1,6 @@
 """Support for ``min_revision``: delays a read until this node has applied the requested revision.
 
-Waiting reads are checked after each *turn*, an iteration of the driver loop that applies committed entries.
-The revision advances at no other time.
+Waiting reads are checked after each iteration of the driver loop. The revision advances at no other time.
 """
 
 from __future__ import annotations

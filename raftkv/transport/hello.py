@@ -6,12 +6,7 @@ closes the connection with a code and a reason. The connecting node then validat
 A node that runs on wiped, outdated or copied data may have forgotten its votes and entries, and must be
 rejected. A hello therefore names the sender's *incarnation*: one start of the node, identified by the id of
 its data directory, a number that increases with each start, and a random id. An incarnation is *registered*
-once the Raft log records it. Its *successors* are the later starts that continue from its data.
-
-A hello can be overtaken by newer messages on other connections. For example, a peer sends a hello with last
-index 100, and then acknowledges entry 105 on another connection. If the hello arrives second, the peer seems
-to have lost five entries. A node therefore captures a ``KnownPeerState`` before the peer can send its hello.
-Only that state, ``known_before``, is guaranteed to predate the hello.
+once the Raft log records it.
 """
 
 from __future__ import annotations
@@ -162,7 +157,8 @@ def _find_identity_rejection(
             CloseCode.WRONG_CLUSTER,
             f"{local_id} belongs to cluster {local_hello.cluster_id}, not {hello.cluster_id}",
         )
-    if sender == local_id and hello.directory == local_hello.directory and hello.receiver != local_id:
+    is_from_this_node = sender == local_id and hello.directory == local_hello.directory
+    if is_from_this_node and hello.receiver != local_id:
         # This node tried to connect to another member, and reached itself at that member's address.
         intended_peer = hello.receiver
         return CloseReason(
@@ -187,13 +183,12 @@ def _find_incarnation_rejection(
 ) -> CloseReason | None:
     """Check that the sender hasn't restarted since its hello, and that it runs on the right data."""
     sender = hello.node_id
-    directory_id = hello.directory
-    incarnation_number = hello.incarnation
-    highest_number_before = known_before.highest_incarnation_number(directory_id)
-    highest_number_now = known_now.highest_incarnation_number(directory_id)
-    if highest_number_before <= incarnation_number < highest_number_now:
-        # A newer incarnation appeared during the handshake, so the sender has probably exited. Use a code
-        # that permits a retry: if the sender is still running, its next hello reaches the check below.
+    highest_number_before = known_before.highest_incarnation_number(hello.directory)
+    highest_number_now = known_now.highest_incarnation_number(hello.directory)
+    restarted_during_handshake = highest_number_before <= hello.incarnation < highest_number_now
+    if restarted_during_handshake:
+        # The sending process has probably exited. Use a code that permits a retry: if it is still running,
+        # its next hello reaches the check below.
         return CloseReason(CloseCode.STOPPING, f"this hello is outdated: {sender} has restarted since")
     if reason := _find_data_dir_conflict(hello, known_now, known_before):
         return CloseReason(CloseCode.WRONG_DATA, format_data_dir_rejection_prefix(local_id, sender) + reason)
@@ -205,47 +200,47 @@ def format_data_dir_rejection_prefix(node: NodeId, peer: NodeId) -> str:
     return f"{node} rejects {peer}: "
 
 
-def _find_data_dir_conflict(hello: Hello, known_now: KnownPeerState, known_before: KnownPeerState) -> str:
-    """Check whether the sender's data directory may lack votes or entries of the member with its id.
-
-    Return a description of the conflict, or "" if there is none.
-    """
+def _find_data_dir_conflict(
+    hello: Hello, known_now: KnownPeerState, known_before: KnownPeerState
+) -> str | None:
+    """Return why the sender's data directory may lack votes or entries of the member with its id, or None."""
     registered = known_now.registered_incarnation
     last_connected = known_now.last_connected_incarnation
-    clone = known_now.cloned_incarnation
-    # ``runs`` lists the sender's recent incarnations as (number, random id) pairs, which shows whose
-    # successor it is.
-    ids_by_number = dict(hello.runs)
+    incarnation_ids = dict(hello.runs)
 
-    # The sender must be the registered incarnation, or a successor of it.
+    # The sender must be the registered incarnation, or a later start from the same data.
     if registered is not None:
-        reason = find_incarnation_conflict(registered, hello.current_incarnation, ids_by_number)
+        reason = find_incarnation_conflict(registered, hello.current_incarnation, incarnation_ids)
         if reason:
             return reason
 
     # The remaining checks compare with an earlier connection from the same data directory.
     if last_connected is None or last_connected.directory != hello.directory:
-        return ""
+        return None
 
     # The sender must still have the entries that it has acknowledged.
     acknowledged_index = known_now.acknowledged_index
     if hello.current_incarnation == last_connected:
-        # Since sending the hello, this incarnation may have acknowledged more entries on another connection.
+        # A later acknowledgement on another connection can overtake the hello, and the sender would then seem
+        # to have lost entries. Only ``known_before`` is guaranteed to predate the hello.
         acknowledged_index = min(acknowledged_index, known_before.acknowledged_index)
     if hello.last_index < acknowledged_index:
         return f"older copy of its data directory: it has acknowledged entry {acknowledged_index}"
 
-    # The sender must not be a known, unregistered clone, or a successor of that clone.
     registered_number = 0 if registered is None else registered.number
-    if clone is not None and registered_number < clone.number and ids_by_number.get(clone.number) == clone.id:
-        return "another process was started from a copy of its directory"
+    if (clone := known_now.cloned_incarnation) is not None:
+        is_clone_unregistered = registered_number < clone.number
+        sender_has_clone_data = incarnation_ids.get(clone.number) == clone.id
+        if is_clone_unregistered and sender_has_clone_data:
+            return "another process was started from a copy of its directory"
 
-    # Finally, the sender must be ``last_connected`` or a successor of it. But the log takes precedence: it
-    # decides which of two copies is the member, regardless of the order in which they connected.
+    # The log decides which of two copies is the member, regardless of the order in which they connected.
     is_log_at_least_as_recent = registered_number >= last_connected.number
     if is_log_at_least_as_recent or _is_sender_registered(hello, registered):
-        return ""
-    return find_incarnation_conflict(last_connected, hello.current_incarnation, ids_by_number)
+        return None
+
+    # Otherwise, the sender must be ``last_connected``, or a later start from the same data.
+    return find_incarnation_conflict(last_connected, hello.current_incarnation, incarnation_ids) or None
 
 
 def _is_sender_registered(hello: Hello, registered: Incarnation | None) -> bool:

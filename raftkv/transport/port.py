@@ -113,7 +113,6 @@ class PeerHttpServer:
     def __init__(
         self, on_bootstrap_request: BootstrapRequestHandler, certificates: CertificateReloader | None = None
     ) -> None:
-
         # ``add_post_handler`` needs an async handler.
         async def on_bootstrap(request_body: bytes) -> bytes | None:
             return on_bootstrap_request(request_body)

@@ -1,18 +1,13 @@
-"""The bootstrap protocol, as run by each initial member (a node listed in ``--cluster``).
+"""Creates a new cluster from its initial members, the nodes listed in ``--cluster``.
 
 For example, with the members n1, n2 and n3:
 
-- Each member polls the other two. In a poll and in its response, the sender describes itself
-  (``InitialMember``).
-- n1 has the lowest id, so it is the *creator*. It waits until the descriptions show that all three are empty
-  (have no data), or have restored the same backup.
+- Each member polls the other two. Both the poll and its response describe their sender (``InitialMember``).
+- n1 has the lowest id, so it is the creator. It waits until all three have no data, or the same backup.
 - n1 writes the first log entries, and then announces the new cluster (``InitialClusterState``) to n2 and n3.
 - If n3 misses the announcement, it gets the cluster in response to a later poll.
 
 See ``rules.py`` for the decision logic and the safety argument.
-
-If the members restore a backup at startup, the new cluster's id begins with the *restore fingerprint*, a hash
-of the restore options. This tells the new cluster apart from the one that it replaces.
 """
 
 from __future__ import annotations
@@ -130,6 +125,7 @@ class ClusterBootstrap:
         self._peer_addresses = {
             node: str(address) for node, address in config.cluster.items() if node != config.node_id
         }
+        self._creator_id = cluster_creator_id(self._local_description)
         self._send_request = send_request
         self._create_log = create_log
         self._generate_id = generate_id
@@ -138,9 +134,7 @@ class ClusterBootstrap:
         restored_data = identity.starting_data
         self._restore_point = restore_point
         self._restores_to_end_of_backup = config.restores_latest
-        # The ids of the clusters that the restored data comes from.
         self._ancestor_cluster_ids = restored_data.cluster_ids if restored_data else ()
-        # The ids of the clusters that ran on this node before the restore.
         self._replaced_cluster_ids = replaced_cluster_ids
         # The lowest revision at which the restored data may start, or 0 to keep its revision.
         self._min_revision = restored_data.min_revision if restored_data else 0
@@ -179,10 +173,7 @@ class ClusterBootstrap:
                 identity = await self._create_log(new_cluster)
                 logger.info("Joined the new cluster", cluster_id=new_cluster.cluster_id)
                 return identity
-            if (
-                not self.waiting_for
-                and cluster_creator_id(self._local_description) == self._local_description.node
-            ):
+            if self._local_description.node == self._creator_id and not self.waiting_for:
                 return await self._create_cluster()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(backoff_s):
@@ -221,7 +212,7 @@ class ClusterBootstrap:
         loses its disk, and polls from directory B. This node responds that it is empty, so the creator may
         create another cluster. If the announcement from A arrives only now, it must not be accepted.
         """
-        creator = self._received_descriptions.get(cluster_creator_id(self._local_description))
+        creator = self._received_descriptions.get(self._creator_id)
         if not is_listed_in_cluster(new_cluster, self._local_description):
             return False
         return creator is None or is_listed_in_cluster(new_cluster, creator)
@@ -261,8 +252,7 @@ class ClusterBootstrap:
                 )
             elif isinstance(response, InitialClusterState):
                 # The creator's response may be a delayed one from before it lost its disk, so check it.
-                is_from_creator = node == cluster_creator_id(self._local_description)
-                if not is_from_creator or self._can_accept_cluster(response):
+                if node != self._creator_id or self._can_accept_cluster(response):
                     self._announced_cluster = response
                     return response
                 poll_results[node] = "it has another data directory now"
@@ -272,25 +262,24 @@ class ClusterBootstrap:
                 poll_results[node] = response
         self._record_poll_results(poll_results)
         if self._restore_point is not None:
-            self._check_peer_restores(self._restore_point)
+            restored_peers = self._list_restored_peers()
+            have_all_restored = len(restored_peers) == len(self._peer_addresses)
+            # Pass readiness probes while waiting, so that a rolling restart reaches the remaining peers.
+            self.is_ready = not have_all_restored
+            if have_all_restored:
+                self._check_restore_points_match(self._restore_point, restored_peers)
         return None
 
     def _is_cluster_being_replaced(self, cluster_id: str) -> bool:
         """Return whether this node has restored a backup, and ``cluster_id`` predates that restore."""
         fingerprint = self._local_description.restore_fingerprint
-        return fingerprint != "" and not cluster_id.startswith(fingerprint)
+        # The id of a restored cluster starts with this hash of the restore options.
+        return bool(fingerprint) and not cluster_id.startswith(fingerprint)
 
-    def _check_peer_restores(self, restore_point: RestorePoint) -> None:
-        """Update ``is_ready`` and, once all peers have restored the backup, compare the restore points."""
+    def _list_restored_peers(self) -> list[InitialMember]:
+        """Return the peers that have restored a backup with the same options as this node."""
         fingerprint = self._local_description.restore_fingerprint
-        restored_peers = [
-            peer for peer in self._responding_members if peer.restore_fingerprint == fingerprint
-        ]
-        is_waiting_for_peer_restores = len(restored_peers) < len(self._peer_addresses)
-        # Pass readiness probes while waiting, so that a rolling restart reaches the remaining peers.
-        self.is_ready = is_waiting_for_peer_restores
-        if not is_waiting_for_peer_restores:
-            self._check_restore_points_match(restore_point, restored_peers)
+        return [peer for peer in self._responding_members if peer.restore_fingerprint == fingerprint]
 
     def _record_poll_results(self, poll_results: Mapping[NodeId, InitialMember | _FailureReason]) -> None:
         """Record which members have responded, and which are blocking the bootstrap."""
@@ -298,7 +287,7 @@ class ClusterBootstrap:
             result for result in poll_results.values() if isinstance(result, InitialMember)
         ]
         waiting_for = find_blocking_members(self._local_description, poll_results)
-        if waiting_for != self.waiting_for and waiting_for:
+        if waiting_for and waiting_for != self.waiting_for:
             logger.info("Waiting for other members to create the cluster", waiting_for=waiting_for)
         self.waiting_for = waiting_for
 
@@ -332,7 +321,7 @@ class ClusterBootstrap:
         if min_revision:
             min_revision = max(min_revision, choose_unused_revision(known_revision=0, now_s=time.time()))
         initial_members = [self._local_description, *self._responding_members]
-        # After a restore at startup, the restore's fingerprint replaces the start of the random id.
+        # After a restore, this prefix of the id tells the new cluster apart from the one that it replaces.
         fingerprint = self._local_description.restore_fingerprint
         cluster_id = fingerprint + self._generate_id()[len(fingerprint) :]
         new_cluster = build_initial_cluster_state(

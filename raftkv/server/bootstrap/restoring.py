@@ -1,20 +1,10 @@
 """Restore at startup (``--restore-from``): bootstraps a cluster from a backup, but only once.
 
-The option may stay set across restarts, so a node must recognize a restore that is already done:
-
-- The id of a restored cluster starts with the restore's *fingerprint*, a hash of the restore options
-  (``Config.restore_mark``). Every member can check this, even if it joined later. A node without that
-  cluster's data learns the id from any member.
-- If that cluster no longer exists, the node refuses to start. It detects this by the *receipt*, a file that
-  each restore leaves next to the backup (``backup/receipts.py``), or by that cluster's data, if a later
-  restore has moved it aside.
-
 The backup is restored into a staging directory (``storage/staging.py``). The old data stays untouched until
 all initial members (the nodes in ``--cluster``) have the same restored data and have created the cluster.
 
-A relative time, or the end of a backup that is still growing, resolves to a different point in time on each
-member. If their data differs, the members restore again at a common time
-(``rules.choose_common_restore_time``). In files and messages, the field for that time is called ``moment``.
+The option may stay set across restarts. If the restore is already done, the node joins the restored cluster,
+or refuses to start if that cluster no longer exists.
 """
 
 from __future__ import annotations
@@ -74,9 +64,8 @@ _END_OF_BACKUP = ""
 class _CompletionMarker(msgspec.Struct, frozen=True):
     """The content of the marker file, which is written last and shows that the staged data is complete."""
 
-    # The field names are part of the file format.
-    mark: str  # the fingerprint of the restore options
-    moment: RestorePoint  # the point in time that was restored
+    restore_fingerprint: str = msgspec.field(name="mark")
+    restore_point: RestorePoint = msgspec.field(name="moment")
 
 
 class _SubprocessFailedError(ChildProcessError):
@@ -121,7 +110,11 @@ async def restore_or_join(
 
 
 def _is_created_by_this_restore(config: Config, cluster_id: str) -> bool:
-    """Return whether the cluster was created by the restore that ``config`` requests."""
+    """Return whether the cluster was created by the restore that ``config`` requests.
+
+    A restored cluster's id starts with a fingerprint of the restore options, so even a member that joined
+    later can tell.
+    """
     return cluster_id.startswith(config.restore_mark)
 
 
@@ -174,7 +167,7 @@ async def write_restore_receipt(config: Config) -> None:
 
 
 def _receipt_name(config: Config) -> str:
-    """Return the name of this restore's receipt.
+    """Return the name of the file that records this restore next to the backup (``backup/receipts.py``).
 
     The name includes a hash of an address, to distinguish clusters that restore the same backup. Only the
     address of the member with the lowest id is used, so that scaling the cluster doesn't change the name.
@@ -247,7 +240,8 @@ class _StartupRestorer:
         if restore_point is None:
             restore_point = await self._restore_to_staging(await self._choose_restore_time())
 
-        # Restore again until all initial members agree on the point in time.
+        # A relative time, or the end of a growing backup, resolves differently on each member. If their data
+        # differs, they restore again at a common time (``rules.choose_common_restore_time``).
         while True:
             identity = load_or_create_identity(files, self._staging_dir, config.node_id)
             try:
@@ -283,9 +277,9 @@ class _StartupRestorer:
             marker = msgspec.json.decode(
                 self._files.read(self._staging_dir / _MARKER_NAME), type=_CompletionMarker
             )
-            is_same_restore = marker.mark == self._config.restore_mark
+            is_same_restore = marker.restore_fingerprint == self._config.restore_mark
             if is_same_restore and read_identity(self._files, self._staging_dir):
-                return marker.moment
+                return marker.restore_point
         return None
 
     async def _choose_restore_time(self) -> str:
@@ -313,11 +307,12 @@ class _StartupRestorer:
                 config, response.cluster_id
             ):
                 raise ClusterExistsError(response, local_member)
-            if isinstance(response, InitialMember):
-                peer_fingerprint = response.restore
-                peer_time = response.moment
-                if peer_fingerprint == fingerprint and peer_time:
-                    peer_times.append(peer_time)
+            if (
+                isinstance(response, InitialMember)
+                and response.restore_fingerprint == fingerprint
+                and response.restored_time
+            ):
+                peer_times.append(response.restored_time)
         return _END_OF_BACKUP if config.restores_latest else min(peer_times, default=config.restore_at)
 
     async def _restore_to_staging(self, restore_time: str) -> RestorePoint:
@@ -325,8 +320,8 @@ class _StartupRestorer:
         config = self._config
         phase = RestoringPhase()
         # The clusters whose data earlier restores have moved aside.
-        moved_aside_ids = read_replaced_cluster_ids(self._files, config.data_dir)
-        if any(_is_created_by_this_restore(config, cluster_id) for cluster_id in moved_aside_ids):
+        replaced_cluster_ids = read_replaced_cluster_ids(self._files, config.data_dir)
+        if any(_is_created_by_this_restore(config, cluster_id) for cluster_id in replaced_cluster_ids):
             raise _make_restore_failed_error(
                 "These options have restored it before, and a later restore has replaced that data. Remove "
                 "them to keep the current data. To restore anyway, set --restore-name (RAFTKV_RESTORE_NAME) "
@@ -336,8 +331,8 @@ class _StartupRestorer:
         discard_staged_data(config.data_dir)
         async with self._discovery.serve_while_waiting(phase):
             self._on_waiting(phase)
-            reached_time = await restore_in_subprocess(config, self._staging_dir, restore_time)
-            restore_point = RestorePoint(reached_time, is_end=restore_time == _END_OF_BACKUP)
+            restored_time = await restore_in_subprocess(config, self._staging_dir, restore_time)
+            restore_point = RestorePoint(restored_time, is_end=restore_time == _END_OF_BACKUP)
         self._write_marker_file(restore_point)
         logger.info("Restored the backup", moment=restore_point.time or "the backup's only point in time")
         return restore_point

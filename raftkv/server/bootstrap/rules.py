@@ -1,22 +1,14 @@
-"""The messages and decision logic of the cluster bootstrap protocol. This module does no I/O.
+"""The messages and decisions by which the nodes in ``--cluster`` form a new cluster. This module does no I/O.
 
-The initial members are the nodes in ``--cluster``, and the one with the lowest id is the *creator*. Each
-sends an ``InitialMember`` message about itself. Once all of them are empty, or restored from the same data,
-the creator generates the ``InitialClusterState``: the cluster id and the first log entries. These contain the
-membership, including each member's data directory id, and the feature level (the version of the command set
-that all members support). For restored data, the creator also chooses the first revision, based on its clock.
+Each of these initial members describes itself to the others. Once all are empty, or restored from the same
+data, the one with the lowest id creates the cluster id and the first log entries. A member that missed the
+creation keeps asking, and any running member admits or rejects it.
 
 The same data directories never form two clusters, because:
 
-- The creator persists the first entries before it sends them, and a directory belongs to its cluster
-  permanently.
-- An initial member accepts the first entries only if they list its own directory. A creator that lost its
-  disk has a new directory id, and any member that accepted its first attempt is no longer empty.
-
-An initial member that has missed the creation keeps sending its message, and any running member can respond.
-The requester is admitted if its directory is listed and has never been started in the cluster, and is
-rejected with a reason otherwise. The membership records this in each member's ``Incarnation``: its directory
-id and the number of its latest registered startup, which is 0 before the first.
+- The creator persists the first entries before it sends them, and a directory never leaves its cluster.
+- A member accepts the first entries only if they list its own directory. A creator that lost its disk has a
+  new directory id, and any member that accepted its first attempt is no longer empty.
 """
 
 from __future__ import annotations
@@ -72,7 +64,7 @@ class InitialMember:
     # The checksum of the member's restored data, or "" if the member is empty.
     checksum: str
 
-    # The highest feature level that the member supports.
+    # The newest version of the command set that the member supports.
     level: int
 
     # The fingerprint of the restore that the member ran at startup (``restoring.py``), or "" if none.
@@ -142,9 +134,9 @@ def build_local_description(
     )
 
 
-def cluster_creator_id(initial_member: InitialMember) -> NodeId:
+def cluster_creator_id(member: InitialMember) -> NodeId:
     """Return the creator's node id: the lowest id in the member's ``--cluster`` option."""
-    return initial_member.initial_members[0]
+    return member.initial_members[0]
 
 
 def find_blocking_members(
@@ -196,8 +188,7 @@ def choose_common_restore_time(
         return None
 
     # A restore to the end of the backup doesn't stop exactly at its timestamp.
-    may_include_later_writes = local_point.is_end
-    if may_include_later_writes or local_point.time != common_time:
+    if local_point.is_end or local_point.time != common_time:
         return common_time
     return None
 
@@ -217,7 +208,7 @@ def build_initial_cluster_state(
     """
     addresses = {str(member.node): member.address for member in initial_members}
     voters_and_addresses = Membership.from_voters(*addresses, addresses=addresses)
-    # No member has started in the cluster yet, so none has a startup number or an incarnation id.
+    # An incarnation identifies a member's latest startup in the cluster. Number 0 means none so far.
     incarnations = sorted(
         (member.node, Incarnation(member.directory_id, number=0, id="")) for member in initial_members
     )
@@ -281,17 +272,13 @@ def decide_admission(
     ``has_connected_before`` is whether the requester has already connected to this member, as a node of this
     cluster and with the same data directory.
     """
-    membership = memberships[-1]
-    cause = _find_rejection_cause(initial_member, membership, has_connected_before=has_connected_before)
-    if cause is not None:
-        may_still_be_admitted = any(
-            _find_rejection_cause(
-                initial_member, possible_membership, has_connected_before=has_connected_before
-            )
-            is None
-            for possible_membership in memberships
-        )
-        if may_still_be_admitted:
+
+    def find_cause(membership: Membership) -> _RejectionCause | None:
+        return _find_rejection_cause(initial_member, membership, has_connected_before=has_connected_before)
+
+    latest_membership = memberships[-1]
+    if (cause := find_cause(latest_membership)) is not None:
+        if any(find_cause(membership) is None for membership in memberships):
             return None
         return BootstrapRejected(cluster_id, cause.reason, client_url, is_member=cause.is_member)
 
@@ -305,7 +292,7 @@ def decide_admission(
         entries = tuple(
             (entry.kind, entry.data) for entry in first_entries if entry.term == first_entries[0].term
         )
-    return InitialClusterState(cluster_id, dict(membership.addresses), entries)
+    return InitialClusterState(cluster_id, dict(latest_membership.addresses), entries)
 
 
 def _find_rejection_cause(

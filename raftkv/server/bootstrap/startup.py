@@ -86,7 +86,7 @@ class StartupState:
     # Where the log ended before it lost entries to corruption. See ``storage/repair.py``.
     lost_log_end: LogEnd
 
-    # The corruption detected during this startup. Each finding names the file, the offset and the problem.
+    # A description (file, offset and problem) of each corruption detected during this startup.
     corruption_findings: tuple[str, ...]
 
 
@@ -102,8 +102,8 @@ def load_startup_state(
     """
     directory = config.data_dir
     _check_log_exists(files, config, identity)
-    storage, repaired_finding = _open_or_repair_storage(config, files, identity)
-    findings = _report_corruption(storage, repaired_finding)
+    storage, repaired_corruption = _open_or_repair_storage(config, files, identity)
+    corruption_findings = _report_corruption(storage, repaired_corruption)
 
     machine = KvMachine() if machine is None else machine
     machine.work_limit = config.work_limit
@@ -154,18 +154,15 @@ def load_startup_state(
         membership=membership,
         snapshot_bytes=snapshot_bytes,
         lost_log_end=recovered_log.log_end_before_repair,
-        corruption_findings=findings,
+        corruption_findings=corruption_findings,
     )
 
 
-def _report_corruption(storage: OpenedStorage, repaired_finding: str) -> tuple[str, ...]:
-    """Log corrupt snapshots and a corrupt manifest. Return the findings for the node's status.
-
-    ``repaired_finding`` describes the corruption that this startup has repaired, or is "" if there was none.
-    """
-    for finding in storage.quarantine_reasons:
-        logger.error("Snapshot is damaged: renamed it, using an older one", where=finding)
-    findings = (repaired_finding,) if repaired_finding else storage.quarantine_reasons
+def _report_corruption(storage: OpenedStorage, repaired_corruption: str | None) -> tuple[str, ...]:
+    """Log corrupt snapshots and a corrupt manifest. Return the descriptions for the node's status."""
+    for reason in storage.quarantine_reasons:
+        logger.error("Snapshot is damaged: renamed it, using an older one", where=reason)
+    findings = storage.quarantine_reasons if repaired_corruption is None else (repaired_corruption,)
     if storage.manifest_problem:
         logger.error("The manifest is damaged: replaced it. Check the disk", where=storage.manifest_problem)
         findings += (storage.manifest_problem,)
@@ -199,14 +196,14 @@ def _check_log_exists(files: FileSystem, config: Config, identity: NodeIdentity)
 
 def _open_or_repair_storage(
     config: Config, files: FileSystem, identity: NodeIdentity
-) -> tuple[OpenedStorage, str]:
+) -> tuple[OpenedStorage, str | None]:
     """Open the log and the snapshots, repairing them first if necessary.
 
-    Return the storage, and a description of the corruption that was repaired ("" if there was none).
+    Return the storage, and a description of the corruption that was repaired, if any.
     """
     directory = config.data_dir
     owner = identity.file_owner
-    open_files = partial(
+    open_node_storage = partial(
         open_storage,
         files,
         directory,
@@ -217,7 +214,7 @@ def _open_or_repair_storage(
         repeats_hard_state=config.repair,
     )
     try:
-        return open_files(), ""
+        return open_node_storage(), None
     except CorruptionError as error:
         if not config.repair:
             raise
@@ -246,7 +243,8 @@ def _open_or_repair_storage(
     execute_repair(files, directory, owner, repair_plan, config.segment_bytes)
     # Free the plan's entries before the log is read again.
     del repair_plan
-    return open_files(), "" if is_log_discarded else corruption.finding
+    repaired_corruption = None if is_log_discarded else corruption.finding
+    return open_node_storage(), repaired_corruption
 
 
 def make_consensus_node(

@@ -20,8 +20,8 @@ class AlarmMonitor:
     def after_turn(self) -> None:
         """Log the alarms that were raised or disarmed since the last call.
 
-        This runs after each *turn* (an iteration of the loop that applies entries) rather than periodically,
-        so that an alarm is logged even if the node is stopped immediately afterwards.
+        This runs after each iteration of the loop that applies entries, rather than periodically, so that an
+        alarm is logged even if the node is stopped immediately afterwards.
         """
         if not (self._machine.etcd.alarms or self._logged_alarms):
             return

@@ -2,8 +2,8 @@
 
 A running node has all its data in memory, so it can replace a corrupt file without its peers: it takes a
 snapshot, and removes the files that the snapshot supersedes. Corruption that is only detected at startup is
-*repaired* from other nodes instead (``storage/repair.py``). This module waits for such a repair to finish,
-and then deletes the pre-repair log, which the repair has quarantined.
+repaired from other nodes instead (``storage/repair.py``). This module waits for such a repair to finish, and
+then deletes the old log, which the repair has quarantined.
 
 Messages for operators call corrupt files "damaged", as the metrics and alerts do.
 """
@@ -99,7 +99,7 @@ class CorruptionMonitor:
                 logger.error("Scrubbing failed, retrying", reason=str(error))
 
     async def _wait_for_repair_and_clean_up(self) -> None:
-        """Wait until the node has recovered any entries that it lost, and then remove the pre-repair log."""
+        """Wait until the node has recovered any entries that it lost, then remove the quarantined log."""
         if self._node.is_repairing:
             logger.warning(
                 "This node lacks entries because of damage or a full disk, and waits for a leader that has "

@@ -1,11 +1,10 @@
-"""Blocks the removal of a member whose archive has history that the others lack (decision 82).
+"""Blocks the removal of a member whose archive (on-disk history) has changes that the others lack.
 
-A node's *archive* is its on-disk history of changes. A new member fetches the older history from its peers in
-the background. Each node's status report includes its *coverage*: how far back its archive reaches. Before
-the leader removes a member, it compares the members' coverage with ``find_removal_blocker``.
+A new member fetches older history from its peers in the background, and every member reports how far back its
+archive reaches. Suppose that n1's reaches back to revision 100, and the others only to 900. The leader then
+delays the removal of n1 until another member has fetched back to revision 100, or all have stopped fetching.
 
-For example, n1 has the changes after revision 100, and the other members have only those after revision 900.
-The removal of n1 waits until one of them has fetched back to revision 100, or all have stopped fetching.
+See docs/decisions/82-history-and-undo.md.
 """
 
 from __future__ import annotations
@@ -29,8 +28,7 @@ from raftkv.state_machine.store.row import MAX_REVISION
 _COVERAGE_FIELD = "history"
 _ARCHIVE_UNUSABLE_FIELD = "history_blocked"
 
-# A member that sends no report for this long counts as dead. It is waited for only if it replaces the leaving
-# member.
+# A member that sends no report for this long counts as dead.
 _MAX_REPORT_AGE_MS = 5_000.0
 
 
@@ -49,13 +47,6 @@ class ArchiveCoverage(NamedTuple):
     # The maximum size of the archive.
     limit_bytes: int = 0
 
-    def as_worst_case(self) -> ArchiveCoverage:
-        """Return the coverage to assume for an unusable archive: no history yet, and still fetching.
-
-        Such an archive may have dropped changes.
-        """
-        return self._replace(after_revision=MAX_REVISION, is_fetching=True)
-
 
 def find_removal_blocker(
     leaving_id: NodeId,
@@ -71,19 +62,19 @@ def find_removal_blocker(
 
     # Only archives that are large enough count: a smaller archive may reach back just as far, but lack
     # versions of the most frequently written keys.
-    large_enough = {
+    candidates = {
         node: coverage
         for node, coverage in staying_coverages.items()
         if coverage is None or coverage.limit_bytes >= needed_bytes
     }
     is_covered = any(
         coverage is not None and coverage.after_revision <= leaving_coverage.after_revision
-        for coverage in large_enough.values()
+        for coverage in candidates.values()
     )
     has_nothing_to_hand_over = needed_bytes == 0
     if has_nothing_to_hand_over or is_covered:
         return None
-    if not large_enough:
+    if not candidates:
         return RemovalBlocker(
             f"no other working member has room for the history of {leaving_id} "
             f"({format_size(leaving_coverage.size_bytes)}). "
@@ -93,7 +84,7 @@ def find_removal_blocker(
 
     # Wait only for members that are still fetching. A member that has finished with less history either has a
     # shorter retention period or couldn't fetch any more.
-    fetching = [node for node, coverage in large_enough.items() if coverage is None or coverage.is_fetching]
+    fetching = [node for node, coverage in candidates.items() if coverage is None or coverage.is_fetching]
     if fetching:
         return RemovalBlocker(f"{fetching[0]} is still fetching history that only {leaving_id} has")
     return None
@@ -138,35 +129,31 @@ class ArchiveHandoverGuard:
         leaving_ids = [node for node in current.members if node not in target.members]
         if not leaving_ids:
             return None
-        successors = {learner.node for learner in current.learners if learner.replaces in leaving_ids}
+        replacement_ids = {learner.node for learner in current.learners if learner.replaces in leaving_ids}
         local_id = self._node.node_id
 
-        leaving_coverages: dict[NodeId, ArchiveCoverage | None] = {}
+        # A leaving member that is dead or reports no coverage is omitted: it has nothing to hand over.
+        leaving_coverages: dict[NodeId, ArchiveCoverage] = {}
         staying_coverages: dict[NodeId, ArchiveCoverage | None] = {}
-        local_coverage = self._local_coverage()
         if local_id in target.members:
-            staying_coverages[local_id] = _parse_coverage_pessimistically(self.status_fields())
+            staying_coverages[local_id] = _parse_usable_coverage(self.status_fields())
         else:
-            leaving_coverages[local_id] = local_coverage
+            leaving_coverages[local_id] = self._local_coverage()
 
-        # Dead peers are ignored, except for a learner that replaces a leaving member (its successor).
         for peer in self._context.network.get_peer_views():
             report = peer.status or {}
             if peer.node in leaving_ids and _is_alive(peer):
-                leaving_coverages[peer.node] = _parse_coverage(report)
-            elif peer.node in target.members and (_is_alive(peer) or peer.node in successors):
+                if (coverage := _parse_coverage(report)) is not None:
+                    leaving_coverages[peer.node] = coverage
+            elif peer.node in target.members and (_is_alive(peer) or peer.node in replacement_ids):
                 is_reliable = self._is_peer_caught_up(peer)
-                staying_coverages[peer.node] = (
-                    _parse_coverage_pessimistically(report) if is_reliable else None
-                )
+                staying_coverages[peer.node] = _parse_usable_coverage(report) if is_reliable else None
+
         for node in leaving_ids:
-            coverage = leaving_coverages.get(node)
-            if coverage is None:
-                # The member is dead or reports no coverage, so there is nothing to wait for.
-                continue
-            blocker = find_removal_blocker(node, coverage, staying_coverages)
-            if blocker is not None:
-                return blocker
+            if node in leaving_coverages:
+                blocker = find_removal_blocker(node, leaving_coverages[node], staying_coverages)
+                if blocker is not None:
+                    return blocker
         return None
 
     def _local_coverage(self) -> ArchiveCoverage:
@@ -199,9 +186,10 @@ def _parse_coverage(report: Mapping[str, Any]) -> ArchiveCoverage | None:
     return None
 
 
-def _parse_coverage_pessimistically(report: Mapping[str, Any]) -> ArchiveCoverage | None:
-    """Parse the reported coverage, assuming the worst case if the archive is unusable."""
+def _parse_usable_coverage(report: Mapping[str, Any]) -> ArchiveCoverage | None:
+    """Like ``_parse_coverage``, but treat an unusable archive as having no history, and still fetching."""
     coverage = _parse_coverage(report)
-    return (
-        coverage.as_worst_case() if coverage is not None and report.get(_ARCHIVE_UNUSABLE_FIELD) else coverage
-    )
+    if coverage is not None and report.get(_ARCHIVE_UNUSABLE_FIELD):
+        # Such an archive may have dropped changes.
+        return coverage._replace(after_revision=MAX_REVISION, is_fetching=True)
+    return coverage

@@ -1,12 +1,10 @@
 """Housekeeping commands that the leader proposes periodically.
 
-- ``RaiseFeatureLevel`` raises the *feature level* (the version of the command set) once all members support a
-  higher one.
-- ``Tick`` advances the state machine to the current *cluster time* (the replicated clock that runs while
-  there is a leader), so that leases expire and the history gets timestamps.
-- ``TrimHistory`` discards the oldest part of the *history*, the in-memory list of recent changes.
+- ``RaiseFeatureLevel`` enables a newer version of the command set once all members support it.
+- ``Tick`` advances the state machine's replicated clock (the cluster time), so that leases expire.
+- ``TrimHistory`` compacts the in-memory history of recent changes.
 
-The loop runs on followers too, because every node must free the memory of trimmed history.
+The loop runs on followers too, because every node must free the memory of compacted changes.
 """
 
 from __future__ import annotations
@@ -43,6 +41,8 @@ class LeaderHousekeeper:
     def __init__(self, context: NodeContext) -> None:
         # The size limit of the in-memory history. Set by ``monitors/memory.py``.
         self.max_history_bytes = float("inf")
+        # Trim the history at least up to this revision, so that a snapshot fits on a member's full disk.
+        self.min_trim_revision = 0
 
         self._context = context
         self._node = context.replica.node
@@ -52,11 +52,8 @@ class LeaderHousekeeper:
         # Whether to drop the entire in-memory history because the disks are full.
         self._should_drop_history = False
 
-        # The event loop time since which no majority has had disk space, or None while one has.
+        # By the event loop's clock. None while a majority of the members has disk space.
         self._low_space_since_s: float | None = None
-
-        # Trim the history at least up to this revision, so that a snapshot fits on a member's full disk.
-        self.min_trim_revision = 0
 
     def after_turn(self) -> None:
         """Log the feature level if it has changed. Called after the node has applied entries."""
@@ -122,36 +119,34 @@ class LeaderHousekeeper:
                 return RaiseFeatureLevel(level)
         if _next_tick_at_ms(machine) <= cluster_time_ms:
             return Tick()
+
         # Revisions are dated by the wall-clock time in log entries. Even an idle cluster sometimes needs a
-        # new entry for that, such as after a clock was set back. Any command will do, so ``Tick`` comes last.
+        # new entry for that, such as after a clock was set back.
         needs_timestamp = machine.timeline.needs_timestamped_entry(machine.wall_clock(), cluster_time_ms)
-        trim = self._next_trim_command(cluster_time_ms)
-        if trim is not None:
-            return trim
+        if (trim_command := self._next_trim_command(cluster_time_ms)) is not None:
+            return trim_command  # Its entry has a timestamp too.
         return Tick() if needs_timestamp else None
 
     def _next_trim_command(self, cluster_time_ms: int) -> TrimHistory | None:
-        """Return a ``TrimHistory`` if the history exceeds its limits or disk space is needed, else None.
-
-        During and shortly after an import from etcd, only a cluster-wide lack of space causes a trim.
-        """
-        machine = self._machine
-        history = self._machine.store.history
+        """Return a ``TrimHistory`` if the history exceeds its limits or disk space is needed, else None."""
+        store = self._machine.store
         if self._should_drop_history:
-            return TrimHistory(machine.store.revision) if len(history) else None
+            return TrimHistory(store.revision) if len(store.history) else None
         config = self._context.config
-        last_import = machine.etcd.last_import
-        has_recent_import = (
-            bool(last_import.id) and cluster_time_ms < last_import.last_part_at_ms + config.history_ms
-        )
-        if last_import.is_running or has_recent_import:
-            # After an import from etcd, the whole history is needed to compare the copy with its source.
+        retain_since_ms = cluster_time_ms - config.history_ms
+        if self._has_etcd_import_since(retain_since_ms):
+            # The whole history is needed to compare the imported copy with its source.
             return None
-        revision = history.find_compactable_revision(
-            config.history_changes, cluster_time_ms - config.history_ms, self.max_history_bytes
+        revision = store.history.find_compactable_revision(
+            config.history_changes, retain_since_ms, self.max_history_bytes
         )
         revision = max(revision, self.min_trim_revision)
-        return TrimHistory(revision) if revision > history.compacted_revision else None
+        return TrimHistory(revision) if revision > store.history.compacted_revision else None
+
+    def _has_etcd_import_since(self, since_ms: float) -> bool:
+        last_import = self._machine.etcd.last_import
+        has_ever_imported = bool(last_import.id)
+        return last_import.is_running or (has_ever_imported and last_import.last_part_at_ms > since_ms)
 
 
 def _next_tick_at_ms(machine: KvMachine) -> float:

@@ -1,16 +1,4 @@
-"""Membership tracking: connects to the members, registers this node, and stops it once it is removed.
-
-An *incarnation* identifies one startup of a node: the id of its data directory, and a startup counter. The
-membership records each member's latest incarnation.
-
-- Like consensus messages, connections follow the latest membership, whether or not it is committed.
-- Only voters check a peer's data directory against the membership. A new member can't, because its log starts
-  with old memberships, and the member that is now the leader may have been replaced since then.
-- After each startup, a node registers its address, memory size and incarnation in the log. It votes and
-  serves requests without waiting for the registration.
-- A node that has applied its own removal rejects requests, and stops after a grace period. The delay is
-  needed because a node that is catching up may apply an old removal, and then an entry that adds it back.
-"""
+"""Membership tracking: connects to the members, registers this node, and stops it once it is removed."""
 
 from __future__ import annotations
 
@@ -23,6 +11,7 @@ from msgspec.structs import replace
 from raftkv.base.logs import get_logger
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.node import ConsensusNode
+from raftkv.consensus.progress import Progress
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import EntryKind, Incarnation, Index, Membership, NodeId, RegisterIncarnation
@@ -79,7 +68,6 @@ class MemberTracker:
         self._register_task: asyncio.Task[None] | None = None
         self._logged_roles: dict[str, list[NodeId]] = {}
 
-        # Stored to avoid logging the same error on every retry.
         self._last_register_error = ""
 
         self._has_logged_id_conflict = False
@@ -110,10 +98,9 @@ class MemberTracker:
             await asyncio.gather(self._register_task, return_exceptions=True)
 
     def after_turn(self, ready: Ready) -> None:
-        """Log a membership change, and update the peer connections. Called after a driver iteration."""
+        """If ``ready`` has a new membership, log it and update the peer connections."""
         membership = ready.membership
         if membership is None:
-            # This iteration didn't change the membership.
             return
         self._was_member = self._was_member or self.is_member
         roles = {
@@ -147,20 +134,22 @@ class MemberTracker:
         self._warn_if_id_in_use()
 
     def _update_peer_connections(self) -> None:
+        """Connect to the members of the latest membership, whether or not it is committed."""
         membership = self._node.membership
         # A node without a membership only knows the addresses that it received when it joined.
         addresses = dict(membership.addresses if membership.members else self._context.identity.contacts)
         local_address = addresses.pop(self._node.node_id, "")
-        # The network rejects peers that conflict with these incarnations. Only voters make that check.
-        is_voter = self._node.can_campaign
-        incarnations = (dict(membership.incarnations) | self._replaced_members) if is_voter else {}
+        # Only voters reject a peer whose data directory doesn't match the membership. A new member's log
+        # starts with old memberships, and the current leader may have been replaced since then.
+        verifies_peers = self._node.can_campaign
+        incarnations = (dict(membership.incarnations) | self._replaced_members) if verifies_peers else {}
         self._network.set_peers(addresses, local_address, incarnations)
 
     def _update_removal_state(self) -> None:
         """Reject requests while this node appears to be removed, and stop it after the grace period.
 
-        The grace period restarts whenever an entry is applied. A node that is added back in time accepts
-        requests again.
+        A node that is catching up may apply an old removal, and then an entry that adds it back. The grace
+        period therefore restarts whenever an entry is applied.
         """
         if self._has_triggered_stop:
             return
@@ -196,7 +185,10 @@ class MemberTracker:
             self._driver.set_rejection_message(None)
 
     def _maybe_register_incarnation(self) -> None:
-        """Register this node's address, incarnation and memory size, unless the log already has them."""
+        """Record this node's address, data directory, startup count and memory size in the log, if changed.
+
+        The node votes and serves requests without waiting for this.
+        """
         node = self._node
         incarnation = replace(self._context.identity.incarnation, memory_bytes=self._context.memory_bytes)
         membership = node.membership
@@ -267,23 +259,7 @@ class MemberTracker:
             else:
                 report = {}
 
-            # A new leader's match_index is 0 until the member has replied, so fall back on the member's
-            # report.
-            match_index: int | None
-            if progress is not None and progress.match_index:
-                match_index = progress.match_index
-            else:
-                match_index = report.get("last_index")
-            if type(match_index) is not int:
-                match_index = None
-
-            if progress is None:
-                is_responsive = peer is not None and _is_reporting_status(peer)
-            else:
-                # A leader relies on replication responses instead of status reports, as it does when it
-                # validates a membership change.
-                silent_ms = now_ms - progress.last_contact_at_ms
-                is_responsive = progress.has_responded and silent_ms <= node.timing.election_timeout_min_ms
+            match_index = _estimate_match_index(progress, report)
             version = report.get("version")
             row: dict[str, Any] = {
                 "id": member,
@@ -291,7 +267,7 @@ class MemberTracker:
                 "role": _member_role(membership, member, node.leader),
                 "match_index": match_index,
                 "lag": None if match_index is None else max(0, node.commit_index - match_index),
-                "healthy": is_self or is_responsive,
+                "healthy": is_self or self._is_peer_responsive(peer, progress, now_ms),
                 "version": version if type(version) is str else None,
                 **_promotion_fields(membership, member),
             }
@@ -306,6 +282,13 @@ class MemberTracker:
             "committed": node.membership_index <= node.commit_index,
         }
 
+    def _is_peer_responsive(self, peer: PeerView | None, progress: Progress | None, now_ms: float) -> bool:
+        if progress is None:
+            return peer is not None and peer.connected and (peer.status_age_ms or 0.0) <= _MAX_REPORT_AGE_MS
+        # A leader relies on replication responses instead, as it does when it validates a membership change.
+        silent_ms = now_ms - progress.last_contact_at_ms
+        return progress.has_responded and silent_ms <= self._node.timing.election_timeout_min_ms
+
 
 def _was_ever_member(node: ConsensusNode) -> bool:
     """Return whether this node appears in any membership in its in-memory log or snapshot."""
@@ -318,8 +301,12 @@ def _was_ever_member(node: ConsensusNode) -> bool:
     return any(local_id in decode_membership(entry.data).members for entry in changes)
 
 
-def _is_reporting_status(peer: PeerView) -> bool:
-    return peer.connected and (peer.status_age_ms or 0.0) <= _MAX_REPORT_AGE_MS
+def _estimate_match_index(progress: Progress | None, report: Mapping[str, Any]) -> int | None:
+    if progress is not None and progress.match_index:
+        return progress.match_index
+    # Only a leader tracks progress, and its match_index is 0 until the member has replied.
+    last_index = report.get("last_index")
+    return last_index if type(last_index) is int else None
 
 
 def _member_role(membership: Membership, member: NodeId, leader: NodeId | None) -> str:

@@ -1,20 +1,11 @@
-"""Memory limits and write backpressure (docs/decisions/65-memory.md).
+"""Keeps a node within its memory, by setting limits and delaying writes (docs/decisions/65-memory.md).
 
-The store, its history and the log must fit on the member with the least memory. Each of the three gets a
-share of that memory (``MemoryBudget``). Without ``--quota-bytes``, the quota is the store's share. Members
-register their memory sizes in the membership at startup (``server/monitors/members.py``), so a size is known
-even while its member is down.
+The store, its history and the log must fit on the member with the least memory, so each gets a share of that
+memory (``MemoryBudget``). Without ``--quota-bytes``, the quota is the store's share.
 
-Log entries can be freed only after a snapshot. A log that uses up its share before the snapshot finishes is
-*at its limit*, which the node announces in its status report. Writes that add data then wait, while other
-writes, such as deletes and lease renewals, continue. Where they wait depends on whose log it is:
-
-- The leader's: on all nodes.
-- A follower's: only on that follower, as long as a majority still has log capacity, and otherwise on all
-  nodes. A member that is catching up counts as having no capacity.
-
-If a follower's log keeps growing and exceeds a higher *hard limit*, the follower pauses replication until its
-snapshot finishes. The snapshot depends only on the follower's own disk, so members never wait for each other.
+Log entries can be freed only after a snapshot. If a node's log reaches its limit before then, writes that add
+data wait on that node, while deletes and lease renewals continue. If the node is the leader or is needed for
+a majority, they wait on all nodes.
 """
 
 from __future__ import annotations
@@ -25,7 +16,7 @@ from math import inf
 from typing import Any, Final, NamedTuple
 
 from raftkv.base.logs import get_logger
-from raftkv.consensus.quorum import joint_majority_value
+from raftkv.consensus.quorum import majority_size
 from raftkv.consensus.types import Index, Membership, NodeId
 from raftkv.database.status import MemoryReport, MemoryStatus
 from raftkv.database.types import KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, Quota
@@ -38,8 +29,7 @@ from raftkv.server.snapshots.coordinator import SnapshotCoordinator
 logger = get_logger(__name__)
 
 
-# The wire names of the status report fields (``MemoryReport``). On the wire, a log is only "full" if it is at
-# its limit and also blocks the writes on all nodes.
+# Fields of the ``MemoryReport`` that is sent to peers.
 _AT_LIMIT_FIELD: Final = "log_at_limit"
 _BLOCKS_CLUSTER_WRITES_FIELD: Final = "log_full"
 
@@ -82,14 +72,15 @@ class MemoryMonitor:
     def update_limits(self) -> None:
         """Update the limits from the members' memory and reports. Called several times a second."""
         context = self._context
-        node = context.replica.node
-        smallest = member_with_least_memory(node.membership, context.config.node_id, context.memory_bytes)
+        consensus = context.replica.node
+        smallest = member_with_least_memory(
+            consensus.membership, context.config.node_id, context.memory_bytes
+        )
         if smallest != self._smallest_memory and smallest is not None:
             self._smallest_memory = smallest
             self._apply_budget(smallest.size_bytes, smallest.member)
-        self._commit_index_samples.append(node.commit_index)
+        self._commit_index_samples.append(consensus.commit_index)
         self._update_backpressure()
-        # The limits may have changed, so refresh the overhead estimate without waiting for the driver.
         self.after_turn()
 
     def _apply_budget(self, memory_bytes: int, member: NodeId) -> None:
@@ -116,9 +107,9 @@ class MemoryMonitor:
 
     def _update_backpressure(self) -> None:
         """Decide which members block writes, and whether to avoid leadership or pause replication."""
-        node = self._context.replica.node
+        consensus = self._context.replica.node
         snapshots = self._snapshots
-        local_id = node.node_id
+        local_id = consensus.node_id
         self._is_log_at_limit = snapshots.is_log_at_limit
         reports = {
             **_recent_reports(self._context.network.get_peer_views()),
@@ -126,15 +117,18 @@ class MemoryMonitor:
         }
         # A member counts as caught up if it has the entries that were committed at the oldest sample.
         required_index = self._commit_index_samples[0]
-        cluster_blockers = members_blocking_writes(node.membership, node.leader, reports, required_index)
+        cluster_blockers = members_blocking_writes(
+            consensus.membership, consensus.leader, reports, required_index
+        )
         self._blocks_cluster_writes = local_id in cluster_blockers
         self._set_write_blockers(cluster_blockers)
 
         # Under heavy load, every log reaches its limit at times, so a leader steps down only if its snapshot
         # is stalled.
-        is_leader = node.leader == local_id
-        is_unhealthy = self._is_log_at_limit and (snapshots.is_stalled or not is_leader)
-        node.set_unhealthy_reason("memory", "its log is full" if is_unhealthy else None)
+        is_leader = consensus.leader == local_id
+        should_avoid_leadership = self._is_log_at_limit and (snapshots.is_stalled or not is_leader)
+        consensus.set_unhealthy_reason("memory", "its log is full" if should_avoid_leadership else None)
+        # Pausing can't deadlock: the snapshot that ends it depends only on this follower's own disk.
         self._set_replication_paused(snapshots.is_log_over_hard_limit and not is_leader)
 
     def _set_write_blockers(self, cluster_blockers: Mapping[NodeId, str]) -> None:
@@ -190,14 +184,16 @@ def members_blocking_writes(
     For example, n1 leads three voters, and the log of n2 is at its limit. Normally nothing is blocked,
     because n1 and n3 are a majority. If n3 is down or catching up, n2 blocks writes.
     """
-    members_at_limit = [node for node in membership.members if reports.get(node, {}).get(_AT_LIMIT_FIELD)]
+    members_at_limit = [
+        member for member in membership.members if reports.get(member, {}).get(_AT_LIMIT_FIELD)
+    ]
 
     # A member that is catching up can't substitute for one at its limit: if the latter paused replication,
     # nothing could be committed.
     members_with_capacity = [
-        node
-        for node, report in reports.items()
-        if not _is_catching_up(report, required_index) and node not in members_at_limit
+        member
+        for member, report in reports.items()
+        if not _is_catching_up(report, required_index) and member not in members_at_limit
     ]
 
     reasons: dict[NodeId, str] = {}
@@ -208,7 +204,7 @@ def members_blocking_writes(
         and not _is_quorum(membership, members_with_capacity)
     ):
         reasons = {
-            node: "needed for a majority" for node in members_at_limit if node in membership.all_voters
+            member: "needed for a majority" for member in members_at_limit if member in membership.all_voters
         }
     if leader is not None and reports.get(leader, {}).get(_AT_LIMIT_FIELD):
         reasons[leader] = "the leader"
@@ -220,11 +216,12 @@ def _is_catching_up(report: Mapping[str, Any], required_index: Index) -> bool:
     return "last_index" in report and report["last_index"] < required_index
 
 
-def _is_quorum(membership: Membership, nodes: Sequence[NodeId]) -> bool:
-    """Return whether ``nodes`` include a majority of every voter set (two during joint consensus)."""
-    is_included = {voter: voter in nodes for voter in membership.all_voters}
-    # This is the largest value that a majority has reached, and True is larger than False.
-    return joint_majority_value(membership.voter_sets, is_included)
+def _is_quorum(membership: Membership, members: Sequence[NodeId]) -> bool:
+    """Return whether ``members`` include a majority of every voter set (two during joint consensus)."""
+    included = set(members)
+    return all(
+        len(included.intersection(voters)) >= majority_size(len(voters)) for voters in membership.voter_sets
+    )
 
 
 def _recent_reports(views: Sequence[PeerView]) -> dict[NodeId, Mapping[str, Any]]:
@@ -239,6 +236,7 @@ def member_with_least_memory(
     membership: Membership, local_id: NodeId, local_bytes: int
 ) -> _MemberMemorySize | None:
     """Return the member with the least memory, or None if no member has a known limit."""
+    # Members register their sizes at startup (``members.py``), so this includes members that are down.
     sizes = {node: incarnation.memory_bytes for node, incarnation in membership.incarnations}
     sizes[local_id] = local_bytes
     known_sizes = (_MemberMemorySize(size_bytes, node) for node, size_bytes in sizes.items() if size_bytes)

@@ -1,9 +1,7 @@
-"""Stops this node if the other members reject its data directory, or have removed it in its absence.
+"""Stops this node if the other members reject it, or have removed it in its absence.
 
-- A rejection by a single peer is only reported, because that peer may be wrong. The node stops (exit code 65)
-  only if a majority of the voters rejects its data directory.
-- A member that was removed while it was down or partitioned learns of its removal from the committed
-  membership in a peer's status report. It then serves no stale reads, and stops like any removed node.
+Peers reject a node that returns with a different data directory, or with an outdated copy of its own. A node
+that was down or partitioned learns from its peers' status reports which members were removed or replaced.
 """
 
 from __future__ import annotations
@@ -36,19 +34,11 @@ _NO_MEMBERSHIP_INDEX = -1
 
 
 def build_membership_report(node: ConsensusNode) -> MembershipReport:
-    """Return the status report fields that describe the committed membership.
-
-    Members that were down use these fields to learn of removals and replacements.
-
-    The data directory ids of learners are omitted, because they could help an outdated node win an election:
-
-    - While n1 is down, the voter n3 is replaced by an empty learner that is also named n3.
-    - n1 returns, and accepts the reported directory. Its outdated membership still lists n3 as a voter.
-    - n1 campaigns. The new n3 grants its vote because its own log is behind, and n1 counts that vote.
-
-    Once the new n3 is a voter, it denies that vote: it has the entry that added it, which n1 lacks.
-    """
+    """Return the status report fields that describe the committed membership."""
     index, membership = node.committed_membership
+    # Omit learners, or an outdated node could win an election. Suppose that the voter n3 is replaced by an
+    # empty learner while n1 is down. If n1 accepted the new directory id, it would get n3's vote and count
+    # it, believing that n3 is still a voter. Once promoted, n3 has a newer log than n1, and denies that vote.
     directory_ids = {
         member: incarnation.directory
         for member, incarnation in membership.incarnations
@@ -63,17 +53,18 @@ def find_replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dic
     Without this, a node that was down during the replacement would reject those members forever, and one of
     them may be the leader.
     """
-    latest_report = _latest_membership_report(peers)
-    directory_ids = latest_report.get("directories")
-    is_report_newer = _reported_membership_index(latest_report) > node.membership_index
+    report = _latest_membership_report(peers)
+    directory_ids = report.get("directories")
+    is_report_newer = _reported_membership_index(report) > node.membership_index
     if not is_report_newer or not isinstance(directory_ids, dict):
         return {}
-    return {
-        # Reports contain only the directory, so the other fields have their "not registered yet" values.
-        member: Incarnation(directory=directory_ids[member], number=0, id="")
-        for member, incarnation in node.membership.incarnations
-        if type(directory_ids.get(member)) is str and directory_ids[member] != incarnation.directory
-    }
+    replaced_members = {}
+    for member, incarnation in node.membership.incarnations:
+        reported_id = directory_ids.get(member)
+        if type(reported_id) is str and reported_id != incarnation.directory:
+            # Reports don't say which startup of the member this is, so ``number`` and ``id`` are unset.
+            replaced_members[member] = Incarnation(directory=reported_id, number=0, id="")
+    return replaced_members
 
 
 class RejectionMonitor:
@@ -140,10 +131,9 @@ class RejectionMonitor:
         for peer, progress in node.role.progress.items():
             if peer in incarnations:
                 directory_id = incarnations[peer].directory
-                index = min(progress.match_index, node.commit_index)
-                self._acked_index_by_directory_id[directory_id] = max(
-                    self._acked_index_by_directory_id.get(directory_id, 0), index
-                )
+                acked_index = min(progress.match_index, node.commit_index)
+                previous_index = self._acked_index_by_directory_id.get(directory_id, 0)
+                self._acked_index_by_directory_id[directory_id] = max(previous_index, acked_index)
 
     def _stop_if_rejected(self) -> bool:
         """Stop this node if a majority of the voters rejects its data. Return whether it is stopping."""
@@ -154,6 +144,7 @@ class RejectionMonitor:
             for peer, (code, reason) in sorted(self._network.get_rejections().items())
             if code is CloseCode.WRONG_DATA and peer in voters
         }
+        # A single peer may be wrong, so it takes a majority.
         if not voters or len(reasons) < majority_size(len(voters)):
             return False
         problem = f"a majority of the members rejects this node's data: {'; '.join(reasons.values())}"
@@ -170,12 +161,13 @@ class RejectionMonitor:
     def _stop_if_removed(self) -> bool:
         """Stop this node if peers keep reporting its removal. Return whether it is stopping."""
         node = self._node
-        # Reports count only while this node has no leader. An empty report never shows a removal.
-        report = _latest_membership_report(self._network.get_peer_views()) if node.leader is None else {}
+        has_leader = node.leader is not None
+        report = None if has_leader else _latest_membership_report(self._network.get_peer_views())
         now_s = asyncio.get_running_loop().time()
-        if not _report_shows_removal(report, node):
+        if report is None or not _report_shows_removal(report, node):
             self._reported_removed_since_s = None
             return False
+        # Reject requests for stale reads right away, without waiting for the grace period.
         self._replica.on_removal_reported(Index(_reported_membership_index(report)))
         if self._reported_removed_since_s is None:
             self._reported_removed_since_s = now_s

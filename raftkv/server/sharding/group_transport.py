@@ -1,18 +1,8 @@
-"""The HTTP transport to other groups, for forwarded user requests and for the RPCs that move shards.
+"""The HTTP transport between the Raft groups of a sharded store.
 
-A *group* is one of the Raft clusters of a sharded store.
-
-Rules (``docs/decisions/38-requests-between-groups.md``):
-
-- Each request identifies its sending group and, if known, its receiving group in headers. A response that
-  doesn't identify the intended receiver as its sender counts as a node failure, whatever its status.
-- A node that hasn't responded within the last second must pass a health check before it gets a request. A
-  hung node, or an unrelated server at its address, therefore affects at most one second of writes.
-- Each node is tried once, not counting attempts on an idle connection that it had closed. Recently failed
-  nodes are tried last. A write that may have been applied is retried only if it is idempotent.
-- The remaining time is passed to the receiving node, which is responsible for responding within it.
-- A node uses its own permissions only for its own RPCs. When it forwards a user's request, its credentials
-  only prove that it is a node.
+It carries forwarded user requests and the RPCs that move shards. It picks a responsive node of the target
+group, verifies that the response comes from that group, and fails over to another node where that is safe.
+See ``docs/decisions/38-requests-between-groups.md``.
 """
 
 from __future__ import annotations
@@ -62,7 +52,8 @@ CALLS_PATH = "/v1/shards/calls"
 _MSGPACK_HEADERS = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
 _HEALTH_CHECK_REQUEST = ForwardedRequest("GET", "/livez", {}, b"", is_idempotent=True)
 
-# A node needs no health check for this long after its last response.
+# A node that hasn't responded for this long must pass a health check before it gets a request. This limits
+# how long writes are sent to a hung node, or to an unrelated server at its address.
 _HEALTH_TTL_S = 1.0
 
 _HEALTH_CHECK_TIMEOUT_S = 10.0
@@ -73,7 +64,8 @@ _HEALTH_CHECK_STAGGER_S = 0.1
 # Extra time to wait after the deadline, because a node that times out sends its error only at the deadline.
 _DEADLINE_GRACE_S = 0.1
 
-# Once a sent request has failed, it isn't retried if less than this fraction of the timeout remains.
+# A retry needs at least this fraction of the timeout. A write sent later could only end with an unknown
+# outcome.
 _MIN_TIMEOUT_FRACTION_FOR_RETRY = 0.1
 
 # Far more than is normally needed, because each node has at most one check running.
@@ -82,7 +74,7 @@ _MAX_CONCURRENT_HEALTH_CHECKS = 1024
 # By default, nodes reject a longer timeout.
 _MAX_RPC_TIMEOUT_S = 60.0
 
-# These statuses don't consume the request's idempotency key, so a retry may still succeed.
+# These responses aren't stored under the request's idempotency key, so a retry may still succeed.
 _RETRYABLE_STATUSES = frozenset({HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS})
 
 
@@ -149,7 +141,10 @@ class HttpGroupTransport:
     async def send(
         self, urls: Sequence[str], identity: GroupIdentity | None, request: ForwardedRequest, deadline: float
     ) -> GroupHttpResponse:
-        """Send ``request`` to one of the nodes at ``urls``, with failover (see the module docstring).
+        """Send ``request`` to one of the nodes at ``urls``, with failover.
+
+        Each node is tried once, and recently failed nodes last. A write that may have been applied is retried
+        only if it is idempotent.
 
         ``identity`` is the group that must respond, or None for any cluster. An error response is normally
         returned, not raised.
@@ -168,9 +163,7 @@ class HttpGroupTransport:
         nodes = [self._nodes.setdefault((url, identity), _RemoteNode(url, identity)) for url in urls]
         untried_nodes = sorted(nodes, key=lambda node: node.deprioritized_at_s)
 
-        # Don't try another node once nearly all of the timeout is used up, because a write sent that late
-        # could only end with an unknown outcome. The timeout excludes the time for which a long poll may
-        # block.
+        # Retries and the search for a live node must not use up the time that a long poll may wait.
         timeout_s = deadline - _now() - request.remaining_wait_s(_now())
         retry_deadline = deadline - timeout_s * _MIN_TIMEOUT_FRACTION_FOR_RETRY
 
@@ -178,7 +171,6 @@ class HttpGroupTransport:
         unknown_outcome_error: RaftkvError | None = None
         # The latest node-specific error response, which is returned if no other node succeeds.
         last_error_response: GroupHttpResponse | None = None
-        # The search for a live node must not use up the time that a long poll may wait.
         while node := await self._find_live_node(
             untried_nodes, deadline - request.remaining_wait_s(_now()), _HEALTH_CHECK_STAGGER_S
         ):
@@ -189,7 +181,7 @@ class HttpGroupTransport:
                 node.record_failure(error)
                 continue
             except Overloaded as error:
-                raise unknown_outcome_error or error from None
+                raise (unknown_outcome_error or error) from None
             except NoResponse as error:
                 if isinstance(error, IdleConnectionClosed):
                     # Only the connection failed, so retry the same node first.
@@ -227,7 +219,7 @@ class HttpGroupTransport:
         raise NoQuorum(f"no node of the group answers: {reasons}", retry_after_ms=1000)
 
     def _with_node_tokens(self, request: ForwardedRequest) -> ForwardedRequest:
-        """Return ``request`` with this node's root tokens, if any, as proof that a node forwarded it."""
+        """Add this node's root tokens, if any. They prove who forwarded the request, but grant it nothing."""
         auth_headers = self._credentials.get_headers()
         if not auth_headers:
             return request
@@ -448,8 +440,7 @@ def _reveals_write_outcome(response: GroupHttpResponse) -> bool:
     """Return whether the response to a retried write also tells the outcome of the earlier attempts.
 
     It normally does, because all attempts share an idempotency key, under which the group stores the result.
-    ``IdempotencyKeyReleased`` means that the result was discarded, for example at the request of a cloned
-    client process, so an earlier attempt may still have been applied.
+    If that result has been discarded, an earlier attempt may or may not have been applied.
     """
     is_result_discarded = isinstance(response.error, IdempotencyKeyReleased)
     return response.status < 500 and response.status not in _RETRYABLE_STATUSES and not is_result_discarded

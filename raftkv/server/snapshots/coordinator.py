@@ -1,10 +1,7 @@
-"""Coordinates this node's own snapshots, and deletes the files that they replace.
+"""Takes this node's snapshots, and then prunes the in-memory log, the on-disk WAL and older snapshots.
 
-``policy.py`` decides when to snapshot and what to retain, ``writing.py`` writes the file, and
-``compaction.py`` compacts the in-memory log.
-
-- Only one snapshot is taken at a time. Concurrent requests share its result.
-- If a snapshot can't be written, the node keeps running, because the log still has all the data.
+Only one snapshot is taken at a time, and concurrent requests share its result. If it can't be written, the
+node keeps running, because the WAL still has all the data.
 """
 
 from __future__ import annotations
@@ -72,8 +69,7 @@ class SnapshotCoordinator:
         # The index of the newest snapshot when ``_verify_newest_and_prune`` last succeeded.
         self._verified_index = Index(0)
 
-        # The index up to which ``discard_log`` has deleted the WAL without a snapshot. Normally None, and
-        # reset to None once a snapshot covers that index.
+        # Set while the WAL has been deleted up to this index, but no snapshot covers it yet.
         self.discarded_through_index: Index | None = None
 
         # Whether a snapshot from the leader is being written.
@@ -100,13 +96,13 @@ class SnapshotCoordinator:
             self._disk_full_rejection_at_s = None
         if not ready.committed:
             return
-        size_bytes = 0
+        committed_bytes = 0
         for entry in ready.committed:
             entry_bytes = len(entry.data)
-            size_bytes += entry_bytes
+            committed_bytes += entry_bytes
             self.largest_entry_bytes = max(self.largest_entry_bytes, entry_bytes)
-        self._compactor.applied_bytes += size_bytes
-        self.policy.add_log_growth(size_bytes, len(ready.committed))
+        self._compactor.applied_bytes += committed_bytes
+        self.policy.add_log_growth(committed_bytes, len(ready.committed))
         if self.policy.should_snapshot(self.newest_snapshot.size_bytes):
             self._get_or_start_task()
 
@@ -143,7 +139,7 @@ class SnapshotCoordinator:
         self.cancel_snapshot()
 
     def _get_or_start_task(self) -> asyncio.Task[DurableSnapshot | SnapshotFailed] | None:
-        """Return the running snapshot task, or start one. Return None if the node is stopping or empty."""
+        """Return the running snapshot task, or start one. None if the node is stopping or has no data."""
         if self._task is None and not self._is_stopped and self._replica.last_applied > 0:
             self.exporter.reset_progress()
             self._task = asyncio.create_task(self._export_and_prune(), name="snapshot")
@@ -196,10 +192,8 @@ class SnapshotCoordinator:
         Call this regularly.
         """
         now_s = asyncio.get_running_loop().time()
-        has_expired = (
-            self._disk_full_rejection_at_s is not None
-            and now_s > self._disk_full_rejection_at_s + _RESEND_TIMEOUT_S
-        )
+        rejected_at_s = self._disk_full_rejection_at_s
+        has_expired = rejected_at_s is not None and now_s > rejected_at_s + _RESEND_TIMEOUT_S
         if has_expired and not self.is_receiving:
             self._disk_full_rejection_at_s = None
         return self._disk_full_rejection_at_s is not None
@@ -209,15 +203,15 @@ class SnapshotCoordinator:
     def record_snapshot(self, snapshot: DurableSnapshot) -> None:
         """Make ``snapshot`` the newest, unless it is outdated. Idempotent."""
         # After ``discard_log``, only a snapshot that covers the discarded entries is usable.
-        min_index = self.discarded_through_index or self.newest_snapshot.meta.index
-        if snapshot is not self.newest_snapshot and snapshot.meta.index >= min_index:
+        min_usable_index = self.discarded_through_index or self.newest_snapshot.meta.index
+        if snapshot is not self.newest_snapshot and snapshot.meta.index >= min_usable_index:
             self.older_snapshot_bytes = self.newest_snapshot.size_bytes
             self.newest_snapshot = snapshot
             self.discarded_through_index = None
             self.policy.schedule_next(snapshot.size_bytes)
 
     async def record_and_prune(self, snapshot: DurableSnapshot) -> None:
-        """Record ``snapshot``, compact the log, and delete obsolete files.
+        """Record ``snapshot``, compact the in-memory log, and delete obsolete files.
 
         Raises ``FatalNodeError`` if the disk fails. No data is lost in that case.
         """
@@ -248,10 +242,10 @@ class SnapshotCoordinator:
         await self._io_thread.run(lambda: self.snapshot_store.remove_all_but_newest(retain_count))
         if retain_count == 1:
             self.older_snapshot_bytes = 0
-        retained = await self._io_thread.run(self.snapshot_store.list_metadata)
+        retained_snapshots = await self._io_thread.run(self.snapshot_store.list_metadata)
         # With fewer snapshots than wanted, the WAL itself is the fallback, so it isn't pruned.
-        if len(retained) >= retain_count:
-            prune_index = self.policy.wal_prune_index(retained, compactable_index)
+        if len(retained_snapshots) >= retain_count:
+            prune_index = self.policy.wal_prune_index(retained_snapshots, compactable_index)
             # Nothing waits for the removal, so the completion callback is empty.
             self._context.log_writer.finalize_and_remove_through(prune_index, lambda: None)
 
@@ -280,7 +274,7 @@ class SnapshotCoordinator:
         return self.discarded_through_index is not None
 
     def discard_log(self, index: Index) -> None:
-        """Delete the WAL up to ``index``, although no snapshot covers it (decision 114).
+        """Delete the WAL up to ``index``, although no snapshot covers it (docs/decisions/114-full-disks.md).
 
         This is a last resort on a full disk. The last segment still records the term, the vote and the end of
         the log. If the node restarts before the next snapshot, it must recover its data from the leader.
@@ -301,20 +295,17 @@ class SnapshotCoordinator:
     # -- backpressure --------------------------------------------------------------------------------------
 
     def set_log_budget(self, max_bytes: float) -> None:
-        """Set the log's memory budget."""
+        """Set the soft limit for the size of the in-memory log."""
         self.policy.set_log_budget(max_bytes, self.newest_snapshot.size_bytes)
 
     @property
     def is_log_at_limit(self) -> bool:
-        """Whether the log exceeds its memory budget (a soft limit), and a snapshot is in progress."""
+        """Whether the in-memory log exceeds its soft limit while a snapshot is being taken."""
         return self._task is not None and self._compactor.memory_bytes > self.policy.log_budget_bytes
 
     @property
     def is_log_over_hard_limit(self) -> bool:
-        """Whether the log has grown so far beyond its budget that a follower must pause replication.
-
-        Like ``is_log_at_limit``, this is only true while a snapshot is in progress.
-        """
+        """Whether the in-memory log is so large during a snapshot that a follower must pause replication."""
         return self._task is not None and self._compactor.memory_bytes > self.policy.log_hard_limit_bytes
 
     @property
@@ -332,22 +323,19 @@ class SnapshotCoordinator:
 
     @property
     def is_taking_or_receiving(self) -> bool:
-        """Whether a snapshot is being taken or received."""
         return self.is_taking_snapshot or self.is_receiving
 
     def status(self) -> dict[str, Any]:
-        """Return the snapshot status as JSON types.
-
-        ``age_ms`` is the cluster time between the newest snapshot's last entry and the log's last entry.
-        """
+        """Return the snapshot status as JSON types."""
         meta = self.newest_snapshot.meta
         log = self._replica.node.log
-        age_ms = max(0, log.last_time_ms - meta.time_ms)
+        has_snapshot = meta.index > 0
+        age_ms = max(0, log.last_time_ms - meta.time_ms)  # Relative to the newest log entry.
         return {
-            "index": meta.index or None,
-            "term": meta.term if meta.index else None,
+            "index": meta.index if has_snapshot else None,
+            "term": meta.term if has_snapshot else None,
             "bytes": self.newest_snapshot.size_bytes,
-            "age_ms": age_ms if meta.index else None,
+            "age_ms": age_ms if has_snapshot else None,
             "taking": self._task is not None,
             "longest_step_ms": round(self.exporter.longest_step_ms, 1),
             "log_grown_bytes": self.policy.bytes_since_snapshot,

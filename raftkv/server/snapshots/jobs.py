@@ -40,8 +40,8 @@ class SnapshotSubsystem:
         }
 
     def stop(self) -> None:
-        for job in (self.coordinator, self._sender, self.receiver):
-            job.stop()
+        for component in (self.coordinator, self._sender, self.receiver):
+            component.stop()
 
     def close(self) -> None:
         """Shut down the I/O threads once they have finished their queued calls."""

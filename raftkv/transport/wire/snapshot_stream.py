@@ -173,7 +173,7 @@ class SnapshotStreamDecoder:
 def _decode_offer(payload: bytes) -> SnapshotOffer:
     offer = decode(_OFFER_DECODER, payload, "offer", MAX_OFFER_BYTES)
     meta = offer.meta
-    if not meta.index > 0 or not 0 < meta.term <= offer.term:
+    if meta.index <= 0 or not 0 < meta.term <= offer.term:
         raise WireError(
             f"invalid offer in term {offer.term}: a snapshot that ends at {meta.index}@{meta.term}"
         )
