@@ -1,13 +1,7 @@
 """Listing and counting of key ranges at a fixed revision.
 
 Large ranges are read in small steps, so that other requests are served in between. Revisions that are no
-longer in memory are read with the help of the *archive*, the history on disk.
-
-- A *row* is a key's encoded value and metadata, and an ``Item`` is a decoded row.
-- A *folder* is a key prefix that ends with the listing's delimiter, like a common prefix in S3.
-- A *bound* is a pagination cursor: the start of the next page, or its exclusive end when listing in reverse.
-  For example, the bound ``m`` in the range ``[a, z)`` leaves ``[m, z)`` to be read, or ``[a, m)`` in reverse.
-  A ``bound`` of None requests the first page, and a ``next_bound`` of None marks the last page.
+longer in memory are reconstructed from the on-disk archive.
 """
 
 from __future__ import annotations
@@ -86,11 +80,11 @@ class RangeView:
 
         # Slow path, needed only during a shard move or when reading from the archive.
         count = 0
-        bound = None
+        resume_key = None
         while True:
-            page = await self.read_page(_ITEMS_PER_STEP, bound=bound, keys_only=True)
+            page = await self.read_page(_ITEMS_PER_STEP, bound=resume_key, keys_only=True)
             count += len(page.items)
-            if (bound := page.next_bound) is None:
+            if (resume_key := page.next_bound) is None:
                 return count
             await yield_to_event_loop()
 
@@ -105,7 +99,11 @@ class RangeView:
         max_bytes: int | None = None,
         keys_only: bool = False,
     ) -> ListingPage:
-        """Return a page like ``RangeReader.read_page``, but of any length. ``limit=None`` reads all keys."""
+        """Return up to ``limit`` items and folders (common prefixes, as in S3), or all if it is None.
+
+        ``bound`` comes from the previous page. In the range ``[a, z)``, resuming at ``m`` reads ``[m, z)``,
+        or ``[a, m)`` in reverse.
+        """
         items: list[tuple[bytes, Item]] = []
         folders: list[bytes] = []
         size_bytes = 0
@@ -113,7 +111,7 @@ class RangeView:
             step_limit = _FOLDERS_PER_STEP if delimiter else _ITEMS_PER_STEP
             if limit is not None:
                 step_limit = min(step_limit, limit - len(items) - len(folders))
-            partial_page = await self._read_partial_page(
+            step = await self._read_partial_page(
                 step_limit,
                 bound=bound,
                 reverse=reverse,
@@ -122,38 +120,33 @@ class RangeView:
                 max_bytes=None if max_bytes is None else max_bytes - size_bytes,
                 keys_only=keys_only,
             )
-            items += partial_page.items
-            folders += partial_page.folders
-            size_bytes += partial_page.size_bytes
-            bound = partial_page.next_bound
-            if partial_page.hit_skip_limit:
-                # The step stopped only to limit its own work.
-                is_page_full = False
-            else:
-                # Within the range, the only other reason for a short step is ``max_bytes``.
-                next_item_exceeds_max_bytes = len(partial_page.items) + len(partial_page.folders) < step_limit
-                reached_limit = len(items) + len(folders) == limit
-                is_page_full = reached_limit or size_bytes == max_bytes or next_item_exceeds_max_bytes
-            if bound is None or is_page_full:
+            items += step.items
+            folders += step.folders
+            size_bytes += step.size_bytes
+            bound = step.next_bound
+            reached_limit = len(items) + len(folders) == limit
+            # Unless it was interrupted or the range ended, a step is short because the next item didn't fit.
+            is_short_step = len(step.items) + len(step.folders) < step_limit
+            is_page_full = reached_limit or size_bytes == max_bytes or is_short_step
+            if bound is None or (is_page_full and not step.hit_skip_limit):
                 return ListingPage(items, folders, bound, size_bytes)
             await yield_to_event_loop()
 
     async def read_rows(
         self, limit: int, bound: bytes | None, *, reverse: bool
     ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
-        """Return up to ``limit`` (key, row) pairs and the next bound, like ``RangeReader.read_rows``."""
+        """Return up to ``limit`` (key, encoded item) pairs, and the resume key (None at the end)."""
         if await self._try_catch_up_memory_reader():
             return self._memory_reader.read_rows(limit, bound, reverse=reverse)
         start, end = self._range_after_bound(bound, reverse=reverse)
-        reader, remainder_bound = await self._open_archive_reader(start, end, limit, reverse=reverse)
-        rows, next_bound = reader.read_rows(limit, bound=None, reverse=reverse)
-        return rows, next_bound or remainder_bound
+        reader, key_after_reader = await self._open_archive_reader(start, end, limit, reverse=reverse)
+        rows, next_resume_key = reader.read_rows(limit, bound=None, reverse=reverse)
+        return rows, next_resume_key or key_after_reader
 
-    def _range_after_bound(self, bound: bytes | None, *, reverse: bool) -> tuple[bytes, bytes | None]:
-        """Return the part of the view's range that remains to be listed once ``bound`` is reached."""
-        if bound is None:
+    def _range_after_bound(self, resume_key: bytes | None, *, reverse: bool) -> tuple[bytes, bytes | None]:
+        if resume_key is None:
             return self._start, self._end
-        return (self._start, bound) if reverse else (bound, self._end)
+        return (self._start, resume_key) if reverse else (resume_key, self._end)
 
     async def _try_catch_up_memory_reader(self) -> bool:
         """Update the in-memory reader with the changes since the last step, and return whether it is usable.
@@ -176,25 +169,23 @@ class RangeView:
             return self._memory_reader.read_page(limit, bound=bound, reverse=reverse, **options)
         start, end = self._range_after_bound(bound, reverse=reverse)
         # Cover one extra key, to learn whether the range has more.
-        reader, remainder_bound = await self._open_archive_reader(
+        reader, key_after_reader = await self._open_archive_reader(
             start, end, min(_ITEMS_PER_STEP, limit + 1), reverse=reverse
         )
-        partial_page = reader.read_page(limit, bound=end if reverse else start, reverse=reverse, **options)
-        if partial_page.next_bound is not None or remainder_bound is None:
-            return partial_page
+        step = reader.read_page(limit, bound=end if reverse else start, reverse=reverse, **options)
+        if step.next_bound is not None or key_after_reader is None:
+            return step
 
         # The reader's keys are exhausted, but the range continues. The last folder may continue too, so skip
         # the rest of it, or it would be listed twice.
-        if partial_page.folders:
-            remainder_bound = _advance_bound_past_folder(
-                remainder_bound, partial_page.folders[-1], reverse=reverse
-            )
-        return replace(partial_page, next_bound=remainder_bound, hit_skip_limit=remainder_bound is not None)
+        if step.folders:
+            key_after_reader = _advance_bound_past_folder(key_after_reader, step.folders[-1], reverse=reverse)
+        return replace(step, next_bound=key_after_reader, hit_skip_limit=key_after_reader is not None)
 
     async def _open_archive_reader(
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool
     ) -> tuple[RangeReader, bytes | None]:
-        """Return a reader for roughly the first ``limit`` keys of a range, and the bound of the remainder.
+        """Return a reader for roughly the first ``limit`` keys of a range, and the key to resume at.
 
         The reader starts from the current rows, and substitutes the archived rows of the keys that have
         changed since ``self.revision``. For example, to read revision 10 when only ``b`` has changed since,
@@ -206,13 +197,13 @@ class RangeView:
         # This loop repeats only if the in-memory history is compacted during an attempt.
         while archive is not None and await archive.wait_until_readable(self.revision):
             current_revision = store.revision
-            single_key_row = store.get_row(start) if _is_single_key_range(start, end) else None
+            current_row = store.get_row(start) if _is_single_key_range(start, end) else None
 
             # Limit this step to ``max_keys`` current keys. Some may not have existed at ``self.revision``, so
             # a tiny ``limit`` is raised, to avoid a separate archive read for each of them.
             max_keys = max(limit, _FOLDERS_PER_STEP)
-            next_bound = _find_bound_after_first_keys(store, start, end, max_keys, reverse=reverse)
-            step_start, step_end = _range_before_bound(start, end, next_bound, reverse=reverse)
+            resume_key = _find_bound_after_first_keys(store, start, end, max_keys, reverse=reverse)
+            step_start, step_end = _range_before_bound(start, end, resume_key, reverse=reverse)
             archived = await archive.read_range_at(
                 step_start, step_end, self.revision, max_keys, reverse=reverse
             )
@@ -220,9 +211,9 @@ class RangeView:
                 raise make_versions_removed_error(archived.unknown_keys[0])
 
             # Shorten the step further if the archive's page ends earlier.
-            next_bound = archived.next_key or next_bound
-            step_start, step_end = _range_before_bound(start, end, next_bound, reverse=reverse)
-            _raise_if_archive_gap_affects_range(archived, step_start, step_end, single_key_row)
+            resume_key = archived.next_key or resume_key
+            step_start, step_end = _range_before_bound(start, end, resume_key, reverse=reverse)
+            _raise_if_archive_gap_affects_range(archived, step_start, step_end, current_row)
             reader = RangeReader(store, current_revision, step_start, step_end, self._hidden_key_filter)
             reader.override_rows(
                 (record.key, record.old) for record in archived.records if not self._is_hidden(record.key)
@@ -233,7 +224,7 @@ class RangeView:
                 self._check_ownership()
             except CompactedError:
                 continue
-            return reader, next_bound
+            return reader, resume_key
         raise make_compacted_error(store, self.revision, oldest_readable_revision(store, archive))
 
     def _is_hidden(self, key: bytes) -> bool:
@@ -247,7 +238,7 @@ def _is_single_key_range(start: bytes, end: bytes | None) -> bool:
 def _find_bound_after_first_keys(
     store: Store, start: bytes, end: bytes | None, key_count: int, *, reverse: bool
 ) -> bytes | None:
-    """Return the bound that follows a range's first ``key_count`` current keys, or None if it has no more."""
+    """Return where to resume after a range's first ``key_count`` current keys, or None if it has no more."""
     remaining_rows = islice(store.iter_rows(start, end, reverse=reverse), key_count, None)
     next_key = next((key for key, _ in remaining_rows), None)
     if next_key is None:
@@ -256,32 +247,31 @@ def _find_bound_after_first_keys(
 
 
 def _range_before_bound(
-    start: bytes, end: bytes | None, bound: bytes | None, *, reverse: bool
+    start: bytes, end: bytes | None, resume_key: bytes | None, *, reverse: bool
 ) -> tuple[bytes, bytes | None]:
-    """Return the part of ``[start, end)`` that is listed before ``bound`` is reached."""
-    if not bound:
+    """Return the part of ``[start, end)`` that is listed before ``resume_key`` is reached."""
+    if not resume_key:
         return start, end
-    return (bound, end) if reverse else (start, bound)
+    return (resume_key, end) if reverse else (start, resume_key)
 
 
-def _advance_bound_past_folder(bound: bytes, folder: bytes, *, reverse: bool) -> bytes | None:
-    """Return ``bound``, moved past all keys of ``folder`` if needed, or None if no key can follow them."""
+def _advance_bound_past_folder(resume_key: bytes, folder: bytes, *, reverse: bool) -> bytes | None:
+    """Return ``resume_key``, moved past ``folder`` if needed, or None if no key can follow the folder."""
     if reverse:
-        return min(bound, folder)
+        return min(resume_key, folder)
     folder_end = prefix_end(folder)
-    return None if folder_end is None else max(bound, folder_end)
+    return None if folder_end is None else max(resume_key, folder_end)
 
 
 def _raise_if_archive_gap_affects_range(
-    archived: HistoricalRangePage, start: bytes, end: bytes | None, single_key_row: bytes | None
+    archived: HistoricalRangePage, start: bytes, end: bytes | None, current_row: bytes | None
 ) -> None:
-    """Raise ``RevisionCompacted`` if a gap (changes evicted from the archive) may affect ``[start, end)``.
+    """Raise ``RevisionCompacted`` if changes to ``[start, end)`` may have been evicted from the archive.
 
-    ``single_key_row`` is the current row if the range is a single key. A gap that removed only changes of
-    leased keys doesn't affect a single key whose row has no lease.
+    ``current_row`` is only used if the range is a single key.
     """
     # A single key's past row is the one that its next change replaced, or else its current row.
-    past_row = archived.records[0].old if archived.records else single_key_row
+    past_row = archived.records[0].old if archived.records else current_row
     is_unleased_key = _is_single_key_range(start, end) and past_row is not None and not has_lease(past_row)
     for gap in archived.range_gaps:
         overlap_start = max(start, gap.start)
@@ -330,16 +320,16 @@ def merge_listings(
     if len(parts) == 1:
         return parts[0]
     # The merged page must not extend past the point where any group's page was truncated.
-    bounds = (part.next_bound for part in parts if part.next_bound is not None)
-    next_bound = max(bounds, default=None) if reverse else min(bounds, default=None)
+    resume_keys = (part.next_bound for part in parts if part.next_bound is not None)
+    resume_key = max(resume_keys, default=None) if reverse else min(resume_keys, default=None)
     # Folders map to None. The dict deduplicates folders that have keys in several groups.
     elements: dict[bytes, Item | None] = {folder: None for part in parts for folder in part.folders}
     elements |= {key: item for part in parts for key, item in part.items}
     merged: list[tuple[bytes, Item | None]] = []
     size_bytes = 0
     for name, item in sorted(elements.items(), key=itemgetter(0), reverse=reverse):
-        if next_bound is not None:
-            belongs_to_next_page = name < next_bound if reverse else name >= next_bound
+        if resume_key is not None:
+            belongs_to_next_page = name < resume_key if reverse else name >= resume_key
             if belongs_to_next_page:
                 break
         element_bytes = len(name) + (0 if item is None else len(item.value))
@@ -347,17 +337,17 @@ def merge_listings(
         # The first element is returned regardless of its size.
         if len(merged) == limit or (merged and exceeds_max_bytes):
             last_name, last_item = merged[-1]
-            next_bound = _make_bound_after(last_name, is_folder=last_item is None, reverse=reverse)
+            resume_key = _make_bound_after(last_name, is_folder=last_item is None, reverse=reverse)
             break
         merged.append((name, item))
         size_bytes += element_bytes
     items = [(name, item) for name, item in merged if item is not None]
     folders = [name for name, item in merged if item is None]
-    return ListingPage(items, folders, next_bound, size_bytes)
+    return ListingPage(items, folders, resume_key, size_bytes)
 
 
 def _make_bound_after(name: bytes, *, is_folder: bool, reverse: bool) -> bytes | None:
-    """Return the bound at which a listing continues after the key or folder ``name``."""
+    """Return the key at which a listing resumes after the key or folder ``name``."""
     if reverse:
         return name
     return prefix_end(name) if is_folder else name + _NEXT_KEY_SUFFIX

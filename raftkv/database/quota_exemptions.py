@@ -2,10 +2,6 @@
 
 Freeing space can itself require writes. For example, workers need leases to drain a queue. Such writes may
 therefore exceed the quota by a few percent. ``QuotaExemptionKind`` lists them. See docs/reference/memory.md.
-
-The excess is measured from the smallest size at which this node found the store full, if that is above the
-quota. If the quota is lowered to 100 MB while the store holds 150 MB, a 4% exemption lasts until 154 MB, so
-workers can still drain the store.
 """
 
 from __future__ import annotations
@@ -55,9 +51,7 @@ _LONGEST_INCREMENT_VALUE = b"%d" % -(1 << 63)
 class QuotaExemptionKind(IntEnum):
     """A kind of exempt write. The value is how far it may exceed the quota, in percent.
 
-    With a quota of 100 MB, leases are granted until the store holds 102 MB. Kinds that help to free space
-    have higher limits, so that the others can't block them. A write that mixes the first two kinds gets the
-    lower limit.
+    Kinds that help to free space have higher limits, so that the others can't block them.
     """
 
     # Granting a lease, or registering a queue worker as waiting for a job.
@@ -66,8 +60,8 @@ class QuotaExemptionKind(IntEnum):
     CLAIMS_AND_MOVED_VALUES = 4
     # Changing users, roles or tokens.
     ACCOUNTS = 5
-    # A transaction that fits once it is credited with the space that it frees: storing 3 KB and deleting 5 KB
-    # is no growth. It still needs a limit, because several nodes may count the same freed keys at once.
+    # A transaction whose net growth fits in the quota, such as storing 3 KB and deleting 5 KB. It still needs
+    # a limit, because several nodes may count the same freed keys at once.
     CREDITED_TRANSACTIONS = 8
 
     @property
@@ -124,16 +118,18 @@ class QuotaExemptionPolicy:
         if isinstance(command, Txn) and ACCOUNTS_CHANGED_MARKER in command.then:
             return self._find_account_exemption(command)
         # Any other command needs an exemption only if it claims jobs or grants leases.
-        strictest_kind = min(map(_classify_claim_or_grant, _iter_claims_and_grants(command)), default=None)
+        strictest_kind = min(_iter_claim_and_lease_exemptions(command), default=None)
         if strictest_kind is None:
             return None
         return QuotaExemptWrite(strictest_kind, self._estimate_stored_bytes(command))
 
     def can_admit(self, write: QuotaExemptWrite) -> bool:
-        """Return whether ``write`` is within its exemption's limit. Updates ``_min_bytes_while_full``."""
+        """Record the full store's size, and return whether ``write`` is within its exemption's limit."""
         used_bytes = self._used_bytes
         quota_bytes = self._quota.limit_bytes
         self._min_bytes_while_full = min(used_bytes, self._min_bytes_while_full or used_bytes)
+        # If the quota is lowered to 100 MB while the store holds 150 MB, measure the excess from 150 MB, so
+        # that workers can still drain the store.
         baseline_bytes = max(self._min_bytes_while_full, quota_bytes)
         projected_bytes = used_bytes + self._pending_growth_bytes + write.growth_bytes
         return projected_bytes <= baseline_bytes + self._allowed_excess_bytes(write)
@@ -197,8 +193,9 @@ class QuotaExemptionPolicy:
         deleted_bytes = sum(freed_bytes_by_key.get(key, 0) for key in deleted_keys)
         if adds_bytes > deleted_bytes:
             return None
-        other_kinds = map(_classify_claim_or_grant, _iter_claims_and_grants(txn))
-        strictest_kind = min([QuotaExemptionKind.CLAIMS_AND_MOVED_VALUES, *other_kinds])
+        strictest_kind = min(
+            [QuotaExemptionKind.CLAIMS_AND_MOVED_VALUES, *_iter_claim_and_lease_exemptions(txn)]
+        )
         return QuotaExemptWrite(strictest_kind, growth_bytes, freed_keys)
 
     def _find_account_exemption(self, txn: Txn) -> QuotaExemptWrite | None:
@@ -237,9 +234,9 @@ class QuotaExemptionPolicy:
                 waiter_key = command.waiter_prefix + command.waiter
                 claim_bytes = _estimate_row_bytes(max(claim_key, waiter_key, key=len))
 
-                # A claim without a lease hands the job to a waiting worker, whose entry is replaced by a
-                # notification (the receipt). Only the receipt's value takes additional space.
-                return claim_bytes + key_overhead + (0 if command.lease else MAX_RECEIPT_BYTES)
+                # Without a lease, the job goes to a waiting worker, whose entry is replaced by a copy of it.
+                job_copy_bytes = 0 if command.lease else MAX_RECEIPT_BYTES
+                return claim_bytes + key_overhead + job_copy_bytes
             case Txn():
                 return sum(map(self._estimate_stored_bytes, (*command.then, *command.otherwise)))
             case BatchCommand():
@@ -257,11 +254,9 @@ class QuotaExemptionPolicy:
         return 0 if (row := self._store.get_row(key)) is None else len(key) + len(row)
 
     def _counted_overhead_bytes(self, size_bytes: int) -> int:
-        """Return how much of ``size_bytes`` of Python object overhead counts towards the quota.
-
-        Overhead counts only if the quota is derived from the members' memory.
-        """
-        return 0 if self._quota.limiting_member is None else size_bytes
+        """Return how much of ``size_bytes`` of Python object overhead counts towards the quota."""
+        is_quota_based_on_memory = self._quota.limiting_member is not None
+        return size_bytes if is_quota_based_on_memory else 0
 
 
 def _unwrap_single_txn(command: RequestCommand, adds_bytes: int) -> Txn | None:
@@ -295,21 +290,16 @@ def _estimate_row_bytes(
     return len(key) + len(value) + len(metadata)
 
 
-def _iter_claims_and_grants(command: RequestCommand) -> Iterator[RequestCommand]:
-    """Yield the claims and lease grants in ``command``, including nested ones."""
+def _iter_claim_and_lease_exemptions(command: RequestCommand) -> Iterator[QuotaExemptionKind]:
+    """Yield the kind of exemption for each job claim and lease grant in ``command``, even nested ones."""
     match command:
+        case Claim() if not command.waiter:
+            yield QuotaExemptionKind.CLAIMS_AND_MOVED_VALUES
         case Claim() | GrantLease() | EtcdEnvelope(EtcdGrant()):
-            yield command
+            yield QuotaExemptionKind.LEASES_AND_WAITERS
         case Txn():
             for operation in (*command.then, *command.otherwise):
-                yield from _iter_claims_and_grants(operation)
+                yield from _iter_claim_and_lease_exemptions(operation)
         case BatchCommand():
             for subcommand in command.commands:
-                yield from _iter_claims_and_grants(subcommand)
-
-
-def _classify_claim_or_grant(command: RequestCommand) -> QuotaExemptionKind:
-    """Return the kind of exemption. A claim that may register a waiting worker gets the lower limit."""
-    if isinstance(command, Claim) and not command.waiter:
-        return QuotaExemptionKind.CLAIMS_AND_MOVED_VALUES
-    return QuotaExemptionKind.LEASES_AND_WAITERS
+                yield from _iter_claim_and_lease_exemptions(subcommand)

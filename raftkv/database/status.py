@@ -1,14 +1,9 @@
 """Type definitions for ``NodeStatus``, the response of ``GET /v1/status``. All values are JSON types.
 
-Each field is declared once, in the ``TypedDict`` of the monitor that produces it. To add a field, declare it
-here, and mypy will show where it must be produced.
+Each field is declared once, in the ``TypedDict`` of the component that produces it. The field names can't
+change, because clients and other nodes read them.
 
-- The field names are a stable format. Clients read them, and other nodes read the fields of
-  ``StatusReportForPeers``.
-- Read fields as ``status["name"]``. mypy accepts ``get`` with any name, and catches a misspelling only if the
-  result is used where a specific type is required.
-- A report received from a peer (``PeerView.status``) doesn't use these types, because it may come from
-  another release.
+Read fields as ``status["name"]``, because mypy may miss a misspelled name in ``get``.
 """
 
 from __future__ import annotations
@@ -28,18 +23,18 @@ class DiskSpaceReport(TypedDict, total=False):
     disk_free_bytes: int
     disk_full: bool
 
-    # The size of a snapshot that would fit on the disk. Present only while this node's log waits for space.
+    # The largest snapshot that would fit. Present only while a lack of disk space blocks this node's log.
     snapshot_room_bytes: int
 
-    # The data size without history. Present only on the leader, while a member's log waits for space.
+    # The data size without history. Present only on the leader, while a lack of space blocks a member's log.
     snapshot_data_bytes: int
 
 
 class ChecksumReport(TypedDict):
     revision: int
     checksum: int
-    # ``[revision, checksum]`` at the end of the last full block of revisions in the history. Blocks end at
-    # the same revisions on all nodes, so nodes can compare this even if their current revisions differ.
+    # ``[revision, checksum]`` at the latest checkpoint in the history. Checkpoints are at the same revisions
+    # on all nodes, so nodes can compare them even if their current revisions differ.
     mark: list[int] | None
 
 
@@ -88,7 +83,10 @@ class StatusReportForPeers(
     MembershipReport,
     InternalUrlReport,
 ):
-    """The part of the status that is sent to the other nodes."""
+    """The part of the status that is sent to the other nodes.
+
+    The receiver (``PeerView.status``) doesn't use this type, because the sender may run another release.
+    """
 
     node: NodeId
     role: str
@@ -135,6 +133,7 @@ class HealthIndicators(DiskSpaceReport, MemoryStatus):
     alarm: str | None
     # A description of each active alarm of etcd's API, by name.
     etcd_alarms: dict[str, str]
+    # Whether this node has been added to the cluster.
     knows_members: bool
     # Whether this node lost log entries to corruption, and has yet to receive them again.
     repairing: bool
@@ -196,6 +195,7 @@ class FollowerStatus(TypedDict):
 
     match_index: int
     next_index: int
+    # The value of a ``ReplicationMode``.
     mode: str
     inflight_messages: int
 
@@ -207,7 +207,7 @@ class LeaderStatus(TypedDict, total=False):
 
 
 class ClockStatus(TypedDict, total=False):
-    """The agreed Unix time: omitted if the node keeps no history, and None if no majority agrees."""
+    """The Unix time that a majority's clocks agree on, or None. Omitted if the node keeps no history."""
 
     wall_ms: int | None
 

@@ -51,7 +51,7 @@ class EtcdTokenProvider:
         # The password may have changed while it was being verified.
         session.require_valid()
         user = session.user
-        password_digest = self._get_password_digest(session.user)
+        password_digest = self._get_password_digest(user)
         now_s = asyncio.get_running_loop().time()
         issued = self._latest_tokens.get(user)
         if (
@@ -90,8 +90,8 @@ class EtcdTokenProvider:
             lambda: self._get_password_digest(login.user) == login.password_digest,
         )
 
-    def _get_password_digest(self, name: str) -> bytes:
-        user = self._accounts.get_user(name)
+    def _get_password_digest(self, user_name: str) -> bytes:
+        user = self._accounts.get_user(user_name)
         return b"" if user is None else _hash_secret(user.password_hash)
 
 

@@ -71,7 +71,7 @@ class UnrestrictedExecutor(CommandExecutor, Protocol):
 
 
 class EtcdOperations:
-    """etcd's operations for one user, whose permissions ``keyspace`` checks."""
+    """etcd's operations, with the permissions of one user."""
 
     def __init__(
         self, keyspace: AuthorizedKeyspace, unrestricted_executor: UnrestrictedExecutor, machine: KvMachine
@@ -81,9 +81,9 @@ class EtcdOperations:
         self._unrestricted_executor = unrestricted_executor
         self._machine = machine
 
-    def with_keyspace(self, keyspace: AuthorizedKeyspace) -> EtcdOperations:
-        """Return the same operations, bound to the user of ``keyspace``."""
-        return EtcdOperations(keyspace, self._unrestricted_executor, self._machine)
+    def with_keyspace(self, user_database: AuthorizedKeyspace) -> EtcdOperations:
+        """Return the same operations, bound to the user of ``user_database``."""
+        return EtcdOperations(user_database, self._unrestricted_executor, self._machine)
 
     def require_admin(self) -> None:
         if self._session is not None:
@@ -99,7 +99,7 @@ class EtcdOperations:
         machine = self._machine
         if machine.shards is not None:
             raise CrossShard(SHARDED_STORE_MESSAGE)
-        return bool(machine.store.revision and not self.is_import_loading)
+        return machine.store.revision > 0 and not self.is_import_loading
 
     @property
     def is_import_loading(self) -> bool:
@@ -115,7 +115,7 @@ class EtcdOperations:
     async def ensure_initialized(self, deadline: float) -> None:
         """Catch up, and advance an empty store to revision 1 as in etcd. Call before other operations."""
         await self.catch_up(deadline)
-        if not self._machine.store.revision:
+        if self._machine.store.revision == 0:
             await self._unrestricted_executor.execute(EtcdEnvelope(EtcdStart()), deadline=deadline)
 
     @property
@@ -136,13 +136,14 @@ class EtcdOperations:
         """The active alarms, as (member, kind)."""
         return alarms.get_active_alarms(self._machine)
 
-    # -- keys ----------------------------------------------------------------------------------------------
+    # -- keys and leases -----------------------------------------------------------------------------------
 
     def try_read_single_key(self, query: EtcdRange) -> EtcdResult | None:
         """Serve a plain single-key query from memory, or return None if the query needs ``read_range``."""
         key = query.start
         revision = query.revision
-        if query.end != key + b"\0" or query.keys_only or query.count_only or query.has_filters:
+        is_single_key = query.end == key + b"\0"
+        if not is_single_key or query.keys_only or query.count_only or query.has_filters:
             return None
         try:
             item = self._keyspace.get_local(key, revision if revision > 0 else 0)
@@ -156,7 +157,8 @@ class EtcdOperations:
     async def read_range(self, query: EtcdRange, memory: RowMemoryTracker | None = None) -> EtcdResult:
         """Read a range from the local state, which may be stale; see ``Database.wait_until_fresh``.
 
-        ``memory`` tracks the memory that the result uses.
+        With ``memory``, the result counts against the node's buffer limit: its estimated size is reserved
+        first, and each page is then charged as it is read.
         """
         # Fast path for a single key. It copies the value, which is allowed only while the response is small.
         if (
@@ -165,22 +167,23 @@ class EtcdOperations:
             and (result := self.try_read_single_key(query)) is not None
         ):
             for _, item in result.items:
-                memory.charge_copied_rows(1, len(item.value))
+                memory.charge_copied_rows(item_count=1, size_bytes=len(item.value))
             return result
+
         current_revision = self._machine.store.revision
         slicer = TimeSlicer()
         # In etcd's API, a revision of 0 or less means the current revision.
         view = self._keyspace.open_range(query.start, query.end, max(0, query.revision))
         if memory is not None and not view.is_in_memory:
             memory.reserve_total_bytes(ARCHIVE_READ_BYTES)
-        count = await view.count()
+        key_count = await view.count()
         cursor = None
         collector = RangeCollector(query)
         while row_limit := min(collector.rows_needed, PAGE_ROWS):
             is_first_read = cursor is None
             rows, cursor = await view.read_rows(row_limit, cursor, reverse=collector.needs_reverse_scan)
             if memory is not None and is_first_read and rows:
-                memory.reserve_for_range(min(count, collector.rows_needed), rows)
+                memory.reserve_for_range(min(key_count, collector.rows_needed), sample_rows=rows)
             for page in paginate_rows(rows):
                 matching_rows = collector.add(page)
                 if memory is not None:
@@ -189,7 +192,7 @@ class EtcdOperations:
             if cursor is None:
                 break
             await slicer.maybe_yield()
-        return EtcdResult(current_revision, items=collector, count=count, more=collector.has_more)
+        return EtcdResult(current_revision, items=collector, count=key_count, more=collector.has_more)
 
     async def read_txn(self, txn: EtcdTxn, memory: RowMemoryTracker) -> Any:
         """Evaluate a read-only transaction on the local state, as of the current revision."""
@@ -201,18 +204,15 @@ class EtcdOperations:
 
         async def evaluate(operation: EtcdOperation) -> EtcdResult | TxnResult:
             if isinstance(operation, EtcdTxn):
-                succeeded = all(
-                    [
-                        await self._evaluate_compare(compare, revision, slicer)
-                        for compare in operation.compares
-                    ]
-                )
+                outcomes = [
+                    await self._evaluate_compare(compare, revision, slicer) for compare in operation.compares
+                ]
+                succeeded = all(outcomes)
                 branch = operation.then if succeeded else operation.otherwise
                 return TxnResult(succeeded, tuple([await evaluate(nested) for nested in branch]), revision)
             assert isinstance(operation, EtcdRange)
-            result = await self.read_range(
-                operation if operation.revision > 0 else replace(operation, revision=revision), memory
-            )
+            query = operation if operation.revision > 0 else replace(operation, revision=revision)
+            result = await self.read_range(query, memory)
             await slicer.maybe_yield()
             return replace(result, revision=revision)
 
@@ -240,7 +240,7 @@ class EtcdOperations:
                 await slicer.maybe_yield()
             if cursor is None:
                 # As in etcd, an empty range is compared like one missing key.
-                return not is_empty or row_satisfies(None, compare)
+                return row_satisfies(None, compare) if is_empty else True
 
     async def write(self, operation: EtcdOperation, deadline: float, adds_bytes: int = 0) -> Any:
         """Apply ``operation``. Returns an ``EtcdResult`` or ``TxnResult``."""
@@ -268,9 +268,8 @@ class EtcdOperations:
             self._session.require_access_to_any_key(Action.WRITE)
         lease_id = lease or (randbits(62) | _LEASE_ID_FIXED_BITS)
         command = EtcdEnvelope(EtcdGrant(lease_id, ttl_ms))
-        user = self._keyspace.user
         granted: LeaseResult = await self._unrestricted_executor.execute(
-            command, deadline=deadline, user=user
+            command, deadline=deadline, user=self._keyspace.user
         )
         return granted
 
@@ -280,11 +279,11 @@ class EtcdOperations:
             self._session.require_access_to_any_key(Action.READ)
         leases = self._machine.leases
         if len(leases) > _MAX_SORTED_LEASES:
-            return await TimeSlicer().collect(lease for lease, _ in leases.iter_snapshot())
+            return await TimeSlicer().collect(lease_id for lease_id, _ in leases.iter_snapshot())
         expiries = await TimeSlicer().collect(
-            (record.expires_at_ms, lease) for lease, record in leases.iter_snapshot()
+            (record.expires_at_ms, lease_id) for lease_id, record in leases.iter_snapshot()
         )
-        return [lease for _, lease in sorted(expiries)]
+        return [lease_id for _, lease_id in sorted(expiries)]
 
     # -- for administrators --------------------------------------------------------------------------------
 

@@ -1,6 +1,6 @@
 """Memory accounting for the rows (stored values with metadata) that an etcd response holds until it is sent.
 
-See decision 72 in docs/decisions.
+See docs/decisions/72-large-responses.md.
 """
 
 from __future__ import annotations
@@ -33,18 +33,13 @@ _RECOUNT_INTERVAL_PER_PAGE_S = 0.002
 class RowMemoryTracker:
     """Counts the rows of one response against the node's buffer limit (``--max-buffer-bytes``).
 
-    A response first *reserves* its expected size, so that it can wait its turn if memory is short. As it
-    reads rows, it is *charged* for the memory that it actually holds.
+    A response first reserves its expected size, so that it can wait if memory is short. It is then charged
+    for the memory that it actually holds:
 
-    For example, take a response with 100,000 rows of 1 KiB:
-
-    - Roughly the first 256 rows (``LARGE_PAYLOAD_BYTES``) are encoded immediately. That copies them, so they
-      are charged in full.
-    - The other rows are shared with the store or the in-memory history, so each is charged as a 16-byte
-      reference.
-    - If 50,000 of the keys are then overwritten and compacted, only the response keeps their old rows alive.
-      A periodic recount finds these *unshared* rows and charges 50 MB more. If that doesn't fit, it aborts
-      the request.
+    - The first rows, up to about ``LARGE_PAYLOAD_BYTES``, are copied by encoding them, and count in full.
+    - Later rows are shared with the store or its history, so only the references to them count.
+    - A row that is overwritten and compacted is kept alive only by the response. A background task charges
+      such rows in full, and aborts the request if they don't fit.
     """
 
     __slots__ = (
@@ -74,7 +69,7 @@ class RowMemoryTracker:
         self._charge_additional = charge_additional
         self._abort_request = abort_request
         self._copied_bytes = 0
-        # Size of the referenced rows that are no longer shared with the store.
+        # The size of the referenced rows that only this response keeps alive.
         self._unshared_bytes = 0
         # (page, revision at which the page was read)
         self._referenced_pages: list[tuple[RowPage, int]] = []
@@ -103,10 +98,10 @@ class RowMemoryTracker:
         if self.can_copy_rows:
             self.charge_copied_rows(len(page.keys), sum(map(len, page.keys + page.rows)))
             return
-        unshared_bytes = _count_unshared_bytes(page, revision, store)
-        self._unshared_bytes += unshared_bytes
-        # The per-item overhead applies once to the page, because its rows aren't copied.
-        self._charge_additional(1, _REFERENCE_BYTES * len(page.keys) + unshared_bytes)
+        exclusive_bytes = _count_unshared_bytes(page, revision, store)
+        self._unshared_bytes += exclusive_bytes
+        item_count = 1  # The whole page, because its rows aren't copied.
+        self._charge_additional(item_count, _REFERENCE_BYTES * len(page.keys) + exclusive_bytes)
         self._referenced_pages.append((page, revision))
         if self._recount_task is None:
             self._recount_task = asyncio.create_task(self._recount_periodically(store))
@@ -120,11 +115,11 @@ class RowMemoryTracker:
                 page_sizes = (
                     _count_unshared_bytes(page, revision, store) for page, revision in self._referenced_pages
                 )
-                unshared_bytes = sum(await TimeSlicer().collect(page_sizes))
-                growth_bytes = unshared_bytes - self._unshared_bytes
+                exclusive_bytes = sum(await TimeSlicer().collect(page_sizes))
+                growth_bytes = exclusive_bytes - self._unshared_bytes
                 if growth_bytes > LARGE_PAYLOAD_BYTES:
                     self._charge_additional(0, growth_bytes)  # no new items
-                    self._unshared_bytes = unshared_bytes
+                    self._unshared_bytes = exclusive_bytes
         except RaftkvError as error:
             # Drop the traceback, whose frames would keep the rows alive.
             self._abort_request(error.with_traceback(None))

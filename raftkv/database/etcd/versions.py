@@ -1,11 +1,9 @@
 """A view of the store in etcd's MVCC layout, for etcd's checksums and snapshot files.
 
-A *row* is a key's encoded value and metadata. The view consists of the *base rows* (the keys as of the last
-compaction) and every later change. For example, if a key was written at revisions 3, 7 and 12, and the store
-was compacted at 10, the view has the base row of revision 7 and the change of revision 12.
+etcd keeps each key's row (value and metadata) as of the last compaction, and every later change. For example,
+if a key was written at revisions 3, 7 and 12, and the store was compacted at 10, versions 7 and 12 remain.
 
-Both are ordered by revision and then by *sub-revision*, the position within a revision. Internal keys, which
-sort below ``FIRST_KEY``, are omitted.
+Versions are ordered by revision, then by sub-revision. Internal keys (below ``FIRST_KEY``) are omitted.
 """
 
 from __future__ import annotations
@@ -20,12 +18,10 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.row import FIRST_KEY, to_client_key, unpack_mod_and_sub_revision
 from raftkv.state_machine.store.slices import SLICE_ROWS, batched
 
-# One big sort would block the event loop, so rows are sorted in *runs* of this size, and merged when
-# iterated.
+# One big sort would block the event loop, so rows are sorted in blocks of this size and merged lazily.
 _SORT_RUN_ROWS = 1_500
 
-# Client keys that start with this byte are stored escaped, to keep them apart from internal keys. Testing for
-# it avoids a call to ``to_client_key`` for all other keys.
+# Only stored keys that start with this byte are escaped. For speed, all others skip ``to_client_key``.
 _ESCAPE_BYTE = 0
 
 
@@ -44,35 +40,33 @@ class MvccSnapshot:
         self._change_blocks = [
             block for _, changes in history.export_blocks() for block in batched(changes, SLICE_ROWS)
         ]
-        # The base rows as (revision, sub-revision, key, row), in sorted runs.
+        # The rows as of the compaction as (revision, sub-revision, key, row), in sorted blocks.
         self._base_row_runs: list[list[tuple[int, int, bytes, bytes]]] = [[]]
-        # For each base row that has since been replaced or deleted, the revision of that change.
+        # For each of those rows that has since been replaced or deleted, the revision of that change.
         self._replacing_revision_by_key: dict[bytes, int] = {}
 
     @classmethod
     async def from_machine(cls, machine: KvMachine) -> MvccSnapshot:
         """Collect the key versions. Raises ``TooManyRequests`` if too many snapshots are open."""
-        mvcc = cls(machine)
+        snapshot = cls(machine)
         slicer = TimeSlicer()
-        # Without a compaction, there are no base rows.
-        if mvcc.compact_revision:
-            await mvcc._collect_unchanged_base_rows(machine, slicer)
-            await mvcc._collect_replaced_base_rows(slicer)
-            unfinished_run = mvcc._base_row_runs[-1]
-            unfinished_run.sort()
-        return mvcc
+        if snapshot.compact_revision:
+            await snapshot._collect_unchanged_base_rows(machine, slicer)
+            await snapshot._collect_replaced_base_rows(slicer)
+            partial_block = snapshot._base_row_runs[-1]
+            partial_block.sort()
+        return snapshot
 
     async def _collect_unchanged_base_rows(self, machine: KvMachine, slicer: TimeSlicer) -> None:
-        """Add the base rows that are still current, from the store."""
+        """Collect the rows that haven't changed since the compaction, from the store."""
         try:
             store_snapshot = machine.store.open_snapshot()
         except RuntimeError as error:
             raise TooManyRequests(str(error), retry_after_ms=1000) from None
         try:
             while not store_snapshot.is_exhausted:
-                chunk = store_snapshot.read_chunk()
-                # A chunk alternates between keys and rows.
-                for key, row in zip(chunk[::2], chunk[1::2], strict=True):
+                keys_and_rows = store_snapshot.read_chunk()
+                for key, row in zip(keys_and_rows[::2], keys_and_rows[1::2], strict=True):
                     self._maybe_add_base_row(key, row)
                     # Checking first avoids creating a coroutine for every row.
                     if slicer.should_yield:
@@ -81,7 +75,7 @@ class MvccSnapshot:
             machine.store.release_snapshot(store_snapshot)
 
     async def _collect_replaced_base_rows(self, slicer: TimeSlicer) -> None:
-        """Add the base rows that have since been replaced or deleted, from the history."""
+        """Collect the rows that were current at the compaction but have changed since, from the history."""
         for changes in self._change_blocks:
             for revision, key, old_row, _new_row in changes:
                 if old_row is not None and self._maybe_add_base_row(key, old_row):
@@ -91,8 +85,8 @@ class MvccSnapshot:
     async def aclose(self) -> None:
         """Free the rows incrementally, because freeing a million in one step takes 300 ms."""
         slicer = TimeSlicer()
-        for run in self._base_row_runs:
-            run.clear()
+        for block in self._base_row_runs:
+            block.clear()
             await slicer.maybe_yield()
 
     def _maybe_add_base_row(self, key: bytes, row: bytes) -> bool:
@@ -100,10 +94,10 @@ class MvccSnapshot:
         revision, sub_revision = unpack_mod_and_sub_revision(row)
         if revision > self.compact_revision or key < FIRST_KEY:
             return False
-        run = self._base_row_runs[-1]
-        run.append((revision, sub_revision, key, row))
-        if len(run) == _SORT_RUN_ROWS:
-            run.sort()
+        block = self._base_row_runs[-1]
+        block.append((revision, sub_revision, key, row))
+        if len(block) == _SORT_RUN_ROWS:
+            block.sort()
             self._base_row_runs.append([])
         return True
 
@@ -112,7 +106,7 @@ class MvccSnapshot:
         key_count = sum(map(len, self._base_row_runs))
         slicer = TimeSlicer()
         if key_count > len(self._replacing_revision_by_key):
-            # At least one base row has never changed.
+            # At least one key hasn't changed since the compaction.
             return True
         # Replay the creations and deletions up to ``revision``.
         for changes in self._change_blocks:
@@ -130,12 +124,12 @@ class MvccSnapshot:
     ) -> Iterator[tuple[int, int, bytes, bytes | None]]:
         """Yield (revision, sub-revision, client key, row) up to ``revision``. A deletion's row is None.
 
-        With ``omit_replaced``, omit the base rows that were replaced or deleted at or before ``revision``.
+        With ``omit_replaced``, a row from before the compaction must still be current at ``revision``.
         """
         previous_revision = 0
         sub_revision = 0
 
-        # First the base rows, which are older than all changes.
+        # First the rows as of the compaction, which are older than all changes.
         for row_revision, stored_sub_revision, key, row in merge(*self._base_row_runs):
             # REST API transactions record no sub-revisions, so number their rows consecutively.
             next_sub_revision = sub_revision + 1 if row_revision == previous_revision else 0

@@ -1,18 +1,12 @@
-"""Pure functions that merge the history pages of a store's groups (Raft clusters) into one result.
+"""Pure functions that merge the key histories of a store's groups (Raft clusters) into one result.
 
-A change record stores the *row* (encoded value and metadata) that the change replaced. A key's state at a
-point in time is therefore the row that its next change replaced, or the current row if it hasn't changed
-since. A key's revisions keep increasing when it moves between groups, so they order its changes.
+Each change record holds the row (encoded item) that the change replaced. A key's past state is therefore the
+row that its next change replaced, or the current row if it hasn't changed since. If that change may be in a
+gap of the history, the state is unavailable.
 
-For example, since noon, group A changed a key from "x" to "y" at revision 20. The key then moved to group B,
-which changed it to "z" at revision 35. Revision 20 is the first change after noon, so the value was "x".
-
-A *gap* marks changes that were removed from a group's history, for one key (``KeyGap``) or a key range
-(``RangeGap``). A range gap lacks either all changes under a prefix or, if ``is_leased_only``, only the
-changes of leased keys. A state that depends on removed changes is *unavailable*.
-
-A query asks for the keys' states at some points in time (``HistoryPage.moments``). If it names none, it asks
-for the deleted keys instead.
+Revisions order a key's changes, even across groups. For example, since noon, group A changed a key from "x"
+to "y" at revision 20. The key then moved to group B, which changed it to "z" at revision 35. Revision 20 is
+the first change after noon, so the value at noon was "x".
 """
 
 from __future__ import annotations
@@ -68,11 +62,11 @@ class KeyVersion(NamedTuple):
 
 
 def pin_points_in_time(pages: Sequence[HistoryPage]) -> tuple[PointInTime, ...]:
-    """Return the query's points in time, *pinned*: with the position in each group's history attached.
+    """Return the query's points in time, with each group's history position attached.
 
-    A pinned point in time identifies the same state in later requests. Revisions need no pinning.
+    With these positions, later requests read the same state. A point given as a revision needs none.
 
-    Raises ``RevisionCompacted`` if a point in time is already pinned to a group that isn't in ``pages``.
+    Raises ``RevisionCompacted`` if a point already has a position for a group that isn't in ``pages``.
     """
     first_page = pages[0]
     cluster_ids = {page.cluster_id for page in pages}
@@ -94,29 +88,22 @@ def merge_key_states(
     """Merge the key states in the part of a range that all ``pages`` cover.
 
     Return the states in key order, and the key at which the range continues (None at its end).
-
-    A range gap hides which keys existed, so each gap is represented by its first unavailable key. For
-    example, if all changes under ``logs/`` were evicted, the result has one unavailable state, for the key
-    ``logs/``, and no other key with that prefix.
     """
-    next_page_key = _find_end_of_shortest_page(pages, reverse=reverse)
     current_rows = {key: row for page in pages for key, row in page.rows}
     past_ranges = _merge_historical_ranges(pages)
+    evicted_prefixes = sorted(
+        gap for past_range in past_ranges for gap in past_range.gaps if not gap.is_leased_only
+    )
+    next_page_key = _find_next_page_key(pages, evicted_prefixes, end, reverse=reverse)
+
     keys = set(current_rows)
     for past_range in past_ranges:
         keys.update(past_range.changes, past_range.unavailable_keys)
 
-    # Skip the evicted prefixes, both in this page and when choosing where the next page starts.
-    prefix_gaps = sorted(
-        gap for past_range in past_ranges for gap in past_range.gaps if not gap.is_leased_only
-    )
-    for gap in prefix_gaps:
-        keys = {key for key in keys if not gap.contains_key(key)}
-        if not reverse and next_page_key is not None and gap.start < next_page_key < gap.end:
-            range_continues_after_gap = end is None or gap.end < end
-            next_page_key = gap.end if range_continues_after_gap else None
-
-    # Add one key to represent each gap.
+    # A gap hides which keys existed, so one key stands for it. For example, if the history under "logs/" was
+    # evicted, the result has the unavailable key "logs/", and no other key with that prefix.
+    for prefix in evicted_prefixes:
+        keys = {key for key in keys if not prefix.contains_key(key)}
     lowest_key = next_page_key if reverse and next_page_key is not None else start
     for past_range in past_ranges:
         gap_keys = past_range.iter_first_unavailable_key_per_gap(current_rows, lowest_key)
@@ -134,23 +121,35 @@ def merge_key_states(
     return states, next_page_key
 
 
-def _find_end_of_shortest_page(pages: Sequence[HistoryPage], *, reverse: bool) -> bytes | None:
-    """Return the key up to which all ``pages`` are complete, or None if all reach the end of the range."""
-    next_page_keys = [page.rest for page in pages if page.rest is not None]
-    return max(next_page_keys, default=None) if reverse else min(next_page_keys, default=None)
+def _find_next_page_key(
+    pages: Sequence[HistoryPage], evicted_prefixes: Sequence[RangeGap], end: bytes | None, *, reverse: bool
+) -> bytes | None:
+    """Return the key at which the shortest page ends, or None if nothing remains to be read."""
+    page_ends = [page.rest for page in pages if page.rest is not None]
+    if not page_ends:
+        return None
+    if reverse:
+        return max(page_ends)
+    next_page_key = min(page_ends)
+    # Don't continue in the middle of an evicted prefix.
+    for prefix in evicted_prefixes:
+        if prefix.start < next_page_key < prefix.end:
+            if end is not None and prefix.end >= end:
+                return None
+            next_page_key = prefix.end
+    return next_page_key
 
 
 def _merge_historical_ranges(pages: Sequence[HistoryPage]) -> list[_MergedHistoricalRange]:
-    """Combine the groups' past rows into one range for each point in time."""
-    has_point_in_time = bool(pages[0].moments)
-    # Each group has one range per point in time. Transpose them, to get all groups' ranges for each time.
-    past_ranges_by_group = [page.formers for page in pages]
+    """Combine the groups' ranges into one per point in time or, in a query for deleted keys, a single one."""
+    lists_deletions = not pages[0].moments
+    ranges_by_group = [page.formers for page in pages]
+    ranges_by_time = zip(*ranges_by_group, strict=True)
     past_ranges = [
-        _MergedHistoricalRange.from_ranges(ranges_at_time, has_point_in_time=has_point_in_time)
-        for ranges_at_time in zip(*past_ranges_by_group, strict=True)
+        _MergedHistoricalRange.from_ranges(ranges, lists_deletions=lists_deletions)
+        for ranges in ranges_by_time
     ]
-    if not has_point_in_time:
-        # A query for deleted keys has a single range, whose changes are the deletions.
+    if lists_deletions:
         _drop_possibly_superseded_deletions(past_ranges[0].changes, pages)
     return past_ranges
 
@@ -164,10 +163,11 @@ def _drop_possibly_superseded_deletions(
     ruled out for the period that every group's history covers.
     """
     complete_since_ms = max(page.since_ms for page in pages)
-    # Each shard's latest epoch, which rises when the shard moves. Empty if the store isn't sharded.
-    epochs = [max(shard_epochs) for shard_epochs in zip(*(page.epochs for page in pages), strict=True)]
+    # A shard's epoch rises when it moves. There are no epochs if the store isn't sharded.
+    epochs_by_group = [page.epochs for page in pages]
+    latest_epochs = [max(epochs) for epochs in zip(*epochs_by_group, strict=True)]
     for key, deletion in list(deletions.items()):
-        has_moved = bool(epochs) and epochs[shard_of_key(key)] > FIRST_EPOCH
+        has_moved = bool(latest_epochs) and latest_epochs[shard_of_key(key)] > FIRST_EPOCH
         if has_moved and deletion.wall_ms < complete_since_ms:
             del deletions[key]
 
@@ -181,18 +181,16 @@ class _MergedHistoricalRange(NamedTuple):
 
     @staticmethod
     def from_ranges(
-        ranges: Sequence[HistoricalRangePage], *, has_point_in_time: bool
+        ranges: Sequence[HistoricalRangePage], *, lists_deletions: bool
     ) -> _MergedHistoricalRange:
         records = [record for page in ranges for record in page.records]
-
-        # Each key's last record wins in the dict below: its earliest change after the point in time, or its
-        # latest deletion in a query for deleted keys.
-        records.sort(key=_BY_REVISION, reverse=has_point_in_time)
-        return _MergedHistoricalRange(
-            changes={record.key: record for record in records},
-            unavailable_keys={key for page in ranges for key in page.unknown_keys},
-            gaps=[gap for page in ranges for gap in page.range_gaps] if has_point_in_time else [],
-        )
+        unavailable_keys = {key for page in ranges for key in page.unknown_keys}
+        if lists_deletions:
+            latest_deletions = {record.key: record for record in sorted(records, key=_BY_REVISION)}
+            return _MergedHistoricalRange(latest_deletions, unavailable_keys, gaps=[])
+        earliest_changes = {record.key: record for record in sorted(records, key=_BY_REVISION, reverse=True)}
+        gaps = [gap for page in ranges for gap in page.range_gaps]
+        return _MergedHistoricalRange(earliest_changes, unavailable_keys, gaps)
 
     def compute_key_state(self, key: bytes, current: Item | None) -> PastKeyState:
         """Return the key's state at this point in time, given its ``current`` item."""
@@ -238,12 +236,12 @@ def has_same_content(first: Item | None, second: Item | None) -> bool:
 
 
 def merge_versions(
-    group_changes: Sequence[KeyChanges], until: int | None, limit: int
+    group_changes: Sequence[KeyChanges], before_revision: int | None, limit: int
 ) -> tuple[list[KeyVersion], int | None]:
-    """Return up to ``limit`` versions of a key, newest first, and the next page's ``until`` (or None).
+    """Return up to ``limit`` versions of a key, newest first, and the next ``before_revision`` (or None).
 
-    ``until`` is the revision of the previous page's last version, which is excluded, or None for the first
-    page. The list stops at the first missing change.
+    ``before_revision`` is that of the previous page's last version, or None for the first page. The list
+    stops at the first missing change.
 
     For example, with change records at revisions 30 and 20, version 30 is the current row, version 20 is the
     row that record 30 replaced, and the oldest version is the row that record 20 replaced.
@@ -251,30 +249,27 @@ def merge_versions(
     records, has_older_records = _merge_change_records(group_changes)
     # Walk backwards from the current row: each record yields the row before it. None means an absent key.
     row = next((changes.row for changes in group_changes if changes.row is not None), None)
-    if until is not None:
-        if not records or records[0].revision != until:
-            # The version at ``until`` has been removed since the previous page was read.
+    if before_revision is not None:
+        if not records or records[0].revision != before_revision:
+            # The previous page's last version is no longer in the history.
             return [], None
         row = records.pop(0).old
     versions: list[KeyVersion] = []
     latest_gap_revision = max(
         (changes.gap.until_revision for changes in group_changes if changes.gap), default=0
     )
-    is_change_missing = False
     for record in records:
         if len(versions) == limit:
             return versions, versions[-1].revision
         if not _is_result_of_change(row, record, latest_gap_revision):
-            is_change_missing = True
             break
         versions.append(KeyVersion(record.revision, _decode_optional_row(row), record))
         row = record.old
-
-    # ``row`` is now the version before the last one listed. It either starts the next page or ends the list.
-    has_no_room_for_row = row is not None and len(versions) == limit
-    has_next_page = not is_change_missing and (has_older_records or has_no_room_for_row)
-    if versions and has_next_page:
-        return versions, versions[-1].revision
+    else:
+        # No change is missing, so the list may continue on another page.
+        has_no_room_for_row = row is not None and len(versions) == limit
+        if versions and (has_older_records or has_no_room_for_row):
+            return versions, versions[-1].revision
     if row is not None:
         # The oldest known version. The change that wrote it is no longer in the history.
         versions.append(KeyVersion(unpack_mod_revision(row), unpack_item(row), record=None))

@@ -14,23 +14,22 @@ from raftkv.base.timestamps import PINNED_TIME_PREFIX, format_rfc3339, parse_age
 from raftkv.errors import BadRequest, RevisionCompacted
 from raftkv.state_machine.store.row import MAX_REVISION
 
-Revision = Annotated[int, Meta(ge=0, lt=MAX_REVISION)]
-_Milliseconds = Annotated[int, Meta(ge=0, lt=1 << 47)]
-# Milliseconds on the history's clock, which never decreases, even if the wall clocks are set back.
-_HistoryTime = Annotated[int, Meta(ge=0, lt=1 << 62)]
-_REVISION_RE = re.compile(r"[0-9]{1,18}")
-
+# Over 2,000 years. Larger ages are clamped, so that they fit in ``_Milliseconds``.
+_MAX_AGE_MS = 1 << 46
 # How far ahead a client's clock may be.
 _MAX_CLOCK_SKEW_MS = 60_000
 _MS = timedelta(milliseconds=1)
 _UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_REVISION_RE = re.compile(r"[0-9]{1,18}")
 
-# Larger ages are clamped to this, over 2,000 years, so that they fit in ``_Milliseconds``.
-_MAX_AGE_MS = 1 << 46
+Revision = Annotated[int, Meta(ge=0, lt=MAX_REVISION)]
+_Milliseconds = Annotated[int, Meta(ge=0, lt=2 * _MAX_AGE_MS)]
+# The time recorded with a group's changes. It never decreases, even if the wall clocks are set back.
+_HistoryTime = Annotated[int, Meta(ge=0, lt=1 << 62)]
 
 
 class HistoryPosition(Struct, frozen=True, array_like=True):
-    """A point in time, resolved to a position in the history of one group (one Raft cluster of the store).
+    """A point in time, resolved to a position in the history of one Raft group.
 
     It is a ``revision`` or, if that is None, a time between ``earliest_ms`` and ``latest_ms``. These bounds
     differ only if the clocks were set back, which makes a timestamp ambiguous.
@@ -66,12 +65,12 @@ class PointInTime(Struct, frozen=True, array_like=True):
             if text.startswith(PINNED_TIME_PREFIX):
                 # Restore the padding that ``encode`` strips.
                 data = base64.urlsafe_b64decode(text.removeprefix(PINNED_TIME_PREFIX) + "==")
-                wall_ms, pins = msgspec.msgpack.decode(
+                wall_ms, positions = msgspec.msgpack.decode(
                     data, type=tuple[_Milliseconds, dict[str, HistoryPosition]]
                 )
-                return PointInTime(wall_ms, pins)
+                return PointInTime(wall_ms, positions)
             if (age := parse_age(text)) is not None:
-                return PointInTime(age_ms=min(age // _MS, _MAX_AGE_MS)) if age else NOW
+                return NOW if age == timedelta(0) else PointInTime(age_ms=min(age // _MS, _MAX_AGE_MS))
             timestamp = parse_time_or_age(text, UTC)
             return PointInTime(wall_ms=max(0, (timestamp - _UNIX_EPOCH) // _MS))
         except (ValueError, msgspec.DecodeError):
@@ -93,7 +92,7 @@ class PointInTime(Struct, frozen=True, array_like=True):
         Raises ``BadRequest`` for a time in the future, which usually comes from a wrong time zone.
         """
         if self.age_ms is not None and self.wall_ms is None:
-            return PointInTime(max(0, now_ms - self.age_ms), age_ms=self.age_ms)
+            return PointInTime(wall_ms=max(0, now_ms - self.age_ms), age_ms=self.age_ms)
         if self.wall_ms is not None and not self.pins and self.wall_ms > now_ms + _MAX_CLOCK_SKEW_MS:
             raise BadRequest(
                 f"{format_rfc3339(self.wall_ms)} is in the future: it is {format_rfc3339(now_ms)} now"

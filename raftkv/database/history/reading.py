@@ -1,20 +1,11 @@
-"""Reading one group's part of the history. The queries and results are also sent between groups.
+"""Reads past values, deletions and changes of keys from the local Raft group.
 
-A *group* is one Raft cluster of a sharded store, or the whole of an unsharded store. The first group, the
-*home cluster*, coordinates the others. Each group keeps the changes that it applied in its on-disk *archive*,
-so removing a group loses part of the history. A *row* is a key's encoded value and metadata, and a *gap*
-marks changes that were removed from an archive.
+A past state consists of the current rows (encoded values with their metadata), plus the past rows of the keys
+that have changed since, which come from the on-disk archive.
 
-To read the past, a group resolves the user's ``PointInTime`` (such as "10m" ago) to a ``HistoryPosition`` in
-its own history, and then looks up the revision at that position. It returns the current rows, plus the past
-rows of the keys that changed after that revision.
-
-- Current rows are read before the archive, so that if a key changes in between, the archive has its previous
-  row.
-- A result never reveals a key outside the queried range, because the user may only be permitted to read that
-  range.
-- The archive stores *history time*, which never decreases, even if the clocks are set back. Records of key
-  versions and deletions are converted to wall-clock time before they are returned.
+In a sharded store, each group archives only the changes that it applied, so removing a group loses part of
+the history. The queries and results defined here are sent between groups, and ``merging.py`` combines the
+results.
 """
 
 from __future__ import annotations
@@ -43,11 +34,12 @@ from raftkv.state_machine.store.row import format_stored_key
 MAX_PAGE_KEYS = 1_000
 _PAGE_BYTES = 1 << 20
 _MIN_RECORDS_PER_PAGE = 2  # Even if they exceed the byte limit; see ``KeyChanges``.
+_MAX_KEY_BYTES_IN_ERROR = 200
 _PAGE_WITHOUT_CHANGES = HistoricalRangePage(records=[], unknown_keys=[], next_key=None)
 
 
 class _GroupRemovalPosition(NamedTuple):
-    """The point in the home cluster's history at which a group left the store."""
+    """The point in the history of the home (coordinating) group at which another group was removed."""
 
     revision: int
     history_time_ms: int
@@ -127,6 +119,10 @@ class KeyChanges(Struct):
 class HistoryReader:
     """Reads the local group's part of the history.
 
+    Current rows are read before the archive, so that if a key changes in between, the archive has its
+    previous row. A result never reveals a key outside the queried range, which may be all that the user may
+    read.
+
     The methods raise ``RevisionCompacted`` if the history doesn't reach back far enough, and ``TimedOut`` if
     the deadline passes.
     """
@@ -149,13 +145,13 @@ class HistoryReader:
 
     @property
     def _group_removed_at_ms(self) -> int:
-        """The wall-clock time at which a group last left the store, or 0 if none has left."""
+        """The wall-clock time at which a group was last removed, or 0 if none was."""
         table = self._shard_locator.table
         return 0 if table is None else table.history_lost_wall_ms
 
     @property
     def _last_group_removal(self) -> _GroupRemovalPosition | None:
-        """The last removal of a group within this cluster's history. Always None outside the home cluster."""
+        """The last removal of a group within the local history. Always None outside the home group."""
         table = self._shard_locator.table
         if table is None or not self._shard_locator.is_home:
             return None
@@ -176,8 +172,8 @@ class HistoryReader:
         """
         archive = self._archive
         now_ms = self._machine.wall_clock()
-        moments = [moment.to_absolute_time(now_ms) for moment in query.moments]
-        positions = [self._resolve_position(moment, query.start, query.end, now_ms) for moment in moments]
+        points = [point.to_absolute_time(now_ms) for point in query.moments]
+        positions = [self._resolve_position(point, query.start, query.end, now_ms) for point in points]
         try:
             revisions = [await self._position_to_revision(position, deadline) for position in positions]
         except RevisionCompacted as error:
@@ -192,7 +188,7 @@ class HistoryReader:
             serving=self._shard_locator.visibility.serving,
             epochs=self._shard_epochs,
             now_ms=now_ms,
-            moments=moments,
+            moments=points,
             pins=positions,
             revisions=exact_revisions,
             rows=[],
@@ -203,7 +199,7 @@ class HistoryReader:
         # A sharded store needs all current rows, because other groups may have changed any of them.
         is_sharded = bool(page.serving)
         changed_only = query.changed_only and not is_sharded
-        if moments:
+        if points:
             await self._fill_page_with_past_rows(page, query, revisions, changed_only=changed_only)
             for position, past in zip(positions, page.formers, strict=True):
                 _require_unambiguous_time(position, past)
@@ -234,12 +230,12 @@ class HistoryReader:
                 query.start, query.end, query.limit, reverse=query.reverse
             )
         past_by_revision: dict[int, HistoricalRangePage] = {}
-        changed_keys: set[bytes] | None = None
+        changed_keys: set[bytes] = set()
         for revision in sorted(set(revisions)):
             past = await self._read_past_rows(query, revision, stop_key=page.rest)
             if changed_only:
-                if changed_keys is None:
-                    # This is the earliest revision, so its result includes every changed key.
+                if revision == min(revisions):
+                    # The result for the earliest revision includes every changed key.
                     changed_keys = _collect_changed_keys(past)
                     page.rows = self._get_rows_for_keys(changed_keys)
                 past = _filter_by_keys(past, changed_keys)
@@ -272,8 +268,8 @@ class HistoryReader:
             page.rows, page.rest = self._read_current_rows(query.start, query.end, query.limit, reverse=False)
         deletions = await archive.read_deletions(query.start, page.rest or query.end, query.limit, deadline)
         deletions = deletions._replace(records=self._convert_to_wall_times(deletions.records))
-        gap_ends_ms = (archive.timeline.to_wall_ms(gap.wall_ms + 1) for gap in deletions.range_gaps)
-        page.since_ms = max([self._history_complete_since_ms, *gap_ends_ms])
+        times_after_gaps_ms = (archive.timeline.to_wall_ms(gap.wall_ms + 1) for gap in deletions.range_gaps)
+        page.since_ms = max([self._history_complete_since_ms, *times_after_gaps_ms])
         if changed_only:
             page.rows = self._get_rows_for_keys(_collect_changed_keys(deletions))
         page.rest = deletions.next_key or page.rest
@@ -300,15 +296,15 @@ class HistoryReader:
         return rows, None
 
     def _resolve_position(
-        self, moment: PointInTime, start: bytes, end: bytes | None, now_ms: int
+        self, point: PointInTime, start: bytes, end: bytes | None, now_ms: int
     ) -> HistoryPosition:
         """Resolve a point in time to this group's position, without checking that the archive has it."""
-        if moment.revision is not None:
-            return HistoryPosition(self._choose_read_revision(moment.revision, start, end))
+        if point.revision is not None:
+            return HistoryPosition(self._choose_read_revision(point.revision, start, end))
         # Neither a revision nor a timestamp means now.
-        if moment.wall_ms is None:
+        if point.wall_ms is None:
             return HistoryPosition(self._store.revision)
-        position = self._resolve_wall_time(moment, moment.wall_ms, now_ms)
+        position = self._resolve_wall_time(point, point.wall_ms, now_ms)
         if (removal := self._last_group_removal) is not None:
             if position.revision is None:
                 is_before_removal = position.earliest_ms < removal.history_time_ms
@@ -318,24 +314,21 @@ class HistoryReader:
                 raise self._make_history_lost_error()
         return position
 
-    def _resolve_wall_time(self, moment: PointInTime, wall_ms: int, now_ms: int) -> HistoryPosition:
-        """Return this group's position for a timestamp.
-
-        An earlier request may have *pinned* ``moment``, by recording each group's position in its ``pins``.
-        """
+    def _resolve_wall_time(self, point: PointInTime, wall_ms: int, now_ms: int) -> HistoryPosition:
+        """Return this group's position for a timestamp, reusing the one that an earlier request pinned."""
         timeline = self._machine.timeline
-        if (position := moment.pins.get(self._shard_locator.identity.incarnation)) is not None:
+        if (position := point.pins.get(self._shard_locator.identity.incarnation)) is not None:
             return position
-        if moment.pins and (self._shard_locator.shards is None or self._shard_locator.is_home):
+        if point.pins and (self._shard_locator.shards is None or self._shard_locator.is_home):
             raise make_pinned_to_other_store_error()
 
-        # The moment is pinned, but not for this group. The group therefore joined (or rejoined) after the
+        # Only other groups have a pinned position. This group therefore joined (or rejoined) after the
         # pinning, and all its changes are later. If it has lost history since, by leaving or being restored,
-        # the home cluster rejects the query in ``_resolve_position``.
-        if moment.pins:
+        # the home group rejects the query in ``_resolve_position``.
+        if point.pins:
             return HistoryPosition(timeline.start_after_revision)
         earliest_ms, latest_ms = self._archive.resolve_wall_time(
-            wall_ms, now_ms, is_age=moment.age_ms is not None
+            wall_ms, now_ms, is_age=point.age_ms is not None
         )
         if earliest_ms >= timeline.last_entry_history_ms and timeline.covers_time(earliest_ms):
             # Nothing was written after that time. Use the revision, because a later write may still get the
@@ -428,9 +421,14 @@ class HistoryReader:
         key = query.key
         is_hidden = self._shard_locator.make_hidden_key_filter()
         row = None if is_hidden is not None and is_hidden(key) else self._store.get_row(key)
-        serving = self._shard_locator.visibility.serving
         changes = KeyChanges(
-            serving, self._shard_epochs, row, records=[], has_more=True, gap=None, since_ms=0
+            serving=self._shard_locator.visibility.serving,
+            epochs=self._shard_epochs,
+            row=row,
+            records=[],
+            has_more=True,
+            gap=None,
+            since_ms=0,
         )
         before_revision = (self._store.revision if query.until is None else query.until) + 1
         size_bytes = 0
@@ -451,7 +449,7 @@ class HistoryReader:
         return max(self._group_removed_at_ms, self._archive.history_start_ms)
 
     def _convert_to_wall_times(self, records: list[ChangeRecord]) -> list[ChangeRecord]:
-        """Convert the records' timestamps from history time to wall-clock time."""
+        """Convert the records' timestamps from history time, which never decreases, to wall-clock time."""
         timeline = self._machine.timeline
         if not timeline.rewinds:
             # The clocks were never set back, so both times are the same.
@@ -471,7 +469,7 @@ def _require_unambiguous_time(position: HistoryPosition, past: HistoricalRangePa
     for record in past.records:
         if record.wall_ms <= position.latest_ms:
             uncertainty = format_duration(position.latest_ms - position.earliest_ms)
-            key = format_stored_key(record.key[:200])
+            key = format_stored_key(record.key[:_MAX_KEY_BYTES_IN_ERROR])
             raise RevisionCompacted(
                 f"the cluster's clocks were set back, so that time is only known to within {uncertainty}, "
                 f"in which the key {key!r} has changed. Give a revision, which raftkv history shows"
@@ -490,7 +488,7 @@ def _filter_by_keys(past: HistoricalRangePage, keys: set[bytes]) -> HistoricalRa
 
 
 def _clip_range_gaps(past: HistoricalRangePage, start: bytes, end: bytes | None) -> HistoricalRangePage:
-    """Clip the range gaps to the queried range, because their bounds could reveal keys outside it."""
+    """Clip the ranges with evicted changes to the queried range, so they reveal no key outside it."""
     gaps = [
         gap._replace(start=max(start, gap.start), end=gap.end if end is None else min(end, gap.end))
         for gap in past.range_gaps

@@ -42,10 +42,10 @@ class JobAdmissionController:
     def _used_bytes(self) -> int:
         return self._store.size_bytes + self._quota.overhead_bytes
 
-    def can_admit(self, adds_bytes: int) -> bool:
-        """Return whether the store can grow by ``adds_bytes`` without exceeding the limit for new jobs."""
+    def can_admit(self, added_bytes: int) -> bool:
+        """Return whether the store can grow by ``added_bytes`` without exceeding the limit for new jobs."""
         return (
-            self._used_bytes + self._pending_bytes + adds_bytes
+            self._used_bytes + self._pending_bytes + added_bytes
             <= _JOB_QUOTA_FRACTION * self._quota.limit_bytes
         )
 
@@ -55,7 +55,8 @@ class JobAdmissionController:
         Assume that its other records have the same size, because summing their sizes would need a scan.
         """
         all_records_bytes = (stored_failures + 1) * record_bytes
-        return self.can_admit(round(all_records_bytes / _TRACEBACK_FRACTION))
+        required_free_bytes = round(all_records_bytes / _TRACEBACK_FRACTION)
+        return self.can_admit(required_free_bytes)
 
     @property
     def can_store_short_error(self) -> bool:
@@ -72,10 +73,10 @@ class JobAdmissionController:
         )
 
     @contextmanager
-    def reserve_bytes(self, adds_bytes: int) -> Iterator[None]:
-        """Count ``adds_bytes`` as used for the duration of the ``with`` block."""
-        self._pending_bytes += adds_bytes
+    def reserve_bytes(self, added_bytes: int) -> Iterator[None]:
+        """Count ``added_bytes`` as used for the duration of the ``with`` block."""
+        self._pending_bytes += added_bytes
         try:
             yield
         finally:
-            self._pending_bytes -= adds_bytes
+            self._pending_bytes -= added_bytes

@@ -45,10 +45,10 @@ class FailureRecord(NamedTuple):
         """Return a copy with the error cut to ``error_bytes``, and no traceback, worker or start time."""
         # Measure the error as JSON, which needs several bytes for an escaped character.
         quotes_bytes = 2
-        prefix_sizes = accumulate(
+        cumulative_json_bytes = accumulate(
             len(json.dumps(character)) - quotes_bytes for character in self.error[:error_bytes]
         )
-        error = self.error[: bisect_right(list(prefix_sizes), error_bytes)]
+        error = self.error[: bisect_right(list(cumulative_json_bytes), error_bytes)]
         return self._replace(error=error, traceback="", worker="", started="")
 
     def with_error_type_only(self) -> FailureRecord:

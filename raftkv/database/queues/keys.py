@@ -17,23 +17,16 @@
 A job has one key in ``ids/`` and one in ``jobs/``, plus its claim while it runs. The number of running jobs
 can therefore be derived from the key counts of these ranges.
 
-A job's *position* is a 17-digit number by which the jobs sort. For priority 0, it is the due time in µs since
-the Unix epoch. Real times never need the numbers below 1600e12 (September 2020), so these are divided into
-*bands* of 8e12, one for each non-zero priority. In a band, the position is the band's start plus the due time
-in ms. For example, these jobs are all due at the Unix time 1.8e9 s:
+POSITION is a 17-digit number that sorts the jobs by priority, and then by due time. Each non-zero priority
+has its own range of positions, called a band:
 
-| priority | band | position |
-|---|---|---|
-| 100 | 0 | 0 * 8e12 + 1.8e12 = 1.8e12 |
-| 1 | 99 | 99 * 8e12 + 1.8e12 = 793.8e12 |
-| -1 | 100 | 100 * 8e12 + 1.8e12 = 801.8e12 |
-| 0 | none | 1800e12 |
+| jobs, in key order | position |
+|---|---|
+| priorities 100 to 1, in bands 0 to 99 | the band's start + the due time in Unix ms |
+| priorities -1 to -100, in bands 100 to 199 | the same |
+| priority 0, and delayed jobs of any priority | the due time in Unix µs |
 
-Keys thus sort from highest to lowest priority, except that priority 0 comes last. A delayed job is positioned
-as if it had priority 0. Once it is due, it is *promoted*: moved to its band.
-
-To preserve the order, a job that enters a band is always placed after that band's last job. A band has only
-one position per ms, so during a burst of puts, the positions run ahead of the clock.
+Once a delayed job is due, it is promoted to its band.
 """
 
 from __future__ import annotations
@@ -53,6 +46,7 @@ CLOCK_SKEW_ALLOWANCE_US = 1_000_000
 # The number of positions in a band, which is enough for about 250 years of milliseconds.
 _BAND_WIDTH = 8 * 10**12
 _NEGATIVE_BANDS_START = MAX_PRIORITY * _BAND_WIDTH
+# Read as Unix µs, this is September 2020, so the bands never overlap the positions of priority 0.
 _BANDS_END = 2 * MAX_PRIORITY * _BAND_WIDTH
 _MAX_POSITION = 10**17 - 1
 
@@ -78,15 +72,18 @@ class JobKey(NamedTuple):
     @property
     def priority(self) -> int:
         """The priority of the job's band, or 0 if the job is in no band, such as a delayed job."""
-        band = self.position // _BAND_WIDTH
         if self.position >= _BANDS_END:
             return 0
-        # Priority 0 has no band, so the negative priorities are shifted by one.
-        return MAX_PRIORITY - band if band < MAX_PRIORITY else MAX_PRIORITY - band - 1
+        priority = MAX_PRIORITY - self.position // _BAND_WIDTH
+        return priority if priority > 0 else priority - 1  # Priority 0 has no band.
 
     @property
     def due_at_us(self) -> int:
-        """The due time that the position encodes, in µs since the Unix epoch."""
+        """The due time that the position encodes, in µs since the Unix epoch.
+
+        It can run ahead of the clock during a burst of puts: a band has only one position per ms, and a new
+        job is always placed after the band's last job.
+        """
         if self.position >= _BANDS_END:
             return self.position
         due_at_ms = self.position % _BAND_WIDTH
@@ -122,7 +119,8 @@ def encode_band_position(priority: int, due_at_ms: int) -> int:
 
 def priority_band_range(priority: int) -> range:
     """Return the range of positions for a non-zero priority."""
-    return range(encode_band_position(priority, 0), encode_band_position(priority, _BAND_WIDTH))
+    start = encode_band_position(priority, due_at_ms=0)
+    return range(start, start + _BAND_WIDTH)
 
 
 class QueueKeyLayout:
@@ -156,10 +154,10 @@ class QueueKeyLayout:
 
     def due_job_ranges(self, now_us: int) -> tuple[KeyRange, KeyRange, KeyRange]:
         """Return the key ranges of the due jobs in delivery order: positive, zero and negative priority."""
-        negative = self.negative_priority_range
-        negative_start, negative_end = negative
+        negative_start, negative_end = self.negative_priority_range
         positive = (self.jobs_prefix, negative_start)
         zero = (negative_end, self.key_before_position(now_us))
+        negative = (negative_start, negative_end)
         return positive, zero, negative
 
     def worker_name_key(self, lease: int) -> bytes:

@@ -1,12 +1,7 @@
-"""The requests that long-poll for a job on this node, normally in arrival order. Waiting causes no writes.
+"""Long polling for jobs: workers' requests wait here, without any writes, until they can claim a job.
 
-The first waiter watches the stored jobs. When a job is available, it stops waiting and starts a *claim*: a
-write that assigns a job to its worker. The next waiter takes over, but keeps waiting until there are more
-jobs than in-flight claims. A new job therefore ends only one worker's wait per node, however many are
-waiting.
-
-As a shortcut, a job that is added through this node can be announced to the first waiter before it is written
-(``announce_jobs``), so that the job and its claim can share a log entry.
+To avoid a thundering herd, only the first waiter watches the stored jobs. When one is available, that waiter
+leaves to claim it. The next waiter takes over, and waits until there are more jobs than in-flight claims.
 """
 
 from __future__ import annotations
@@ -28,15 +23,16 @@ _CLOCK_CHECK_INTERVAL_S = 10.0
 
 
 class _JobWaiter:
-    """A waiting request. ``announced_bytes`` is the size of the job announced to it, if any."""
+    """A request that waits for a job."""
 
     def __init__(self) -> None:
         self.wakeup = asyncio.Event()
+        # Set if the request was woken for a job that isn't stored yet.
         self.announced_bytes: int | None = None
 
 
 class WorkerWaitQueue:
-    """The waiters, in-flight claims and other state that one node's requests for one job queue share."""
+    """The in-memory state that one node's requests for one job queue share."""
 
     def __init__(self, watch_hub: WatchHub, keys: QueueKeyLayout) -> None:
         self._watch_hub = watch_hub
@@ -45,19 +41,17 @@ class WorkerWaitQueue:
         # An ordered set, like the other dicts below whose values are None.
         self._waiters = OrderedDict[_JobWaiter, None]()
 
-        # For ``JobQueue``: the last sort position (see ``keys.py``) that this node allocated for each
-        # priority. Its job may not be stored yet.
+        # The last sort position (see ``keys.py``) that this node allocated for each priority. Its job may not
+        # be stored yet.
         self.last_position_by_priority: dict[int, int] = {}
 
-        # For ``JobQueue``: lets only one request at a time move delayed jobs that have become due to the key
-        # ranges of their priorities.
+        # Held while delayed jobs that have become due are moved to the key ranges of their priorities.
         self.promotion_lock = asyncio.Lock()
 
         # In-flight writes, each of which may claim a job.
         self._claim_tasks: dict[asyncio.Task[Any], None] = {}
 
-        # One event for each request that watches the job queue. The events are also set when a claim
-        # finishes.
+        # These events are set when the stored jobs change or a claim finishes.
         self._watcher_wakeups: dict[asyncio.Event, None] = {}
 
     @property
@@ -91,15 +85,16 @@ class WorkerWaitQueue:
             await asyncio.wait(self._claim_tasks)
 
     async def announce_jobs(self, sizes_bytes: Iterable[int]) -> None:
-        """Wake one waiter for each job that the caller will propose immediately after this call."""
+        """Wake one waiter for each job that the caller will propose immediately after this call.
+
+        This lets a job and its claim share a log entry.
+        """
         for waiter, size_bytes in list(zip(self._waiters, sizes_bytes, strict=False)):
             del self._waiters[waiter]
             waiter.announced_bytes = size_bytes
             waiter.wakeup.set()
 
-        # Yield once, so that the waiters start their claims in the same event loop iteration in which the
-        # caller proposes its jobs. The claims are then proposed before the node batches all pending proposals
-        # into one log entry.
+        # Let the waiters start their claims before the node batches its pending proposals into an entry.
         await asyncio.sleep(0)
 
     async def enqueue_and_wait(

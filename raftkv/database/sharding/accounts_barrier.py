@@ -45,7 +45,7 @@ class AccountSyncBarrier:
         Raises ``NoQuorum``, or ``GroupNotInStore`` if this group doesn't receive account changes.
         """
         if not self._shard_locator.has_store_wide_accounts:
-            # This always raises here: every member of the store has the store-wide accounts.
+            # Only a group that isn't a member lacks these accounts, so this raises ``GroupNotInStore``.
             self._shard_locator.require_store_membership()
         try:
             async with asyncio.timeout_at(min(deadline, asyncio.get_running_loop().time() + _MAX_WAIT_S)):

@@ -1,15 +1,12 @@
-"""Synchronization of metadata and membership between the groups of a sharded store.
+"""Keeps the Raft groups of a sharded store in agreement on shard owners, accounts and which groups belong.
 
-Each *group* is a Raft cluster. Its *incarnation* is its cluster id, which changes when the group is restored
-from a backup. The replaced incarnation is then *fenced*: it permanently stops serving. See
-docs/decisions/48-identity-of-groups.md.
+The home group copies the shard table and the accounts to the other groups, and confirms new or restored
+groups as members of the store. The others periodically announce their addresses, and stop serving if they
+learn that they were removed, or replaced by a restored copy with a new cluster id
+(docs/decisions/48-identity-of-groups.md).
 
-One group, the *home cluster*, copies its table of shard owners and its accounts (users, roles and tokens) to
-the other groups. It also *confirms* new or restored groups, which makes them members of the store. The other
-groups periodically announce their addresses, and learn from the response whether they are still members.
-
-Several nodes may do all of this concurrently, even with an outdated table, because each *step* (a sharding
-command) identifies the state that it expects.
+Several nodes may do all of this concurrently, even with an outdated table, because each ``ShardingStep``
+identifies the state that it expects.
 """
 
 from __future__ import annotations
@@ -30,7 +27,7 @@ from raftkv.state_machine.engine.shards import GroupShardState, GroupStatus
 
 logger = get_logger(__name__)
 
-# How often a group announces its addresses to the home cluster.
+# How often a group announces its addresses to the home group.
 ANNOUNCE_INTERVAL_S = 1.0
 _RPC_TIMEOUT_S = 5.0
 
@@ -81,24 +78,24 @@ async def fetch_state_reports(groups: GroupClients, deadline: float) -> dict[str
 
 
 async def apply_sharding_steps(
-    group: GroupClient, home_incarnation: str, sharding_steps: Iterable[ShardingStep], *, deadline: float
+    group: GroupClient, home_cluster_id: str, sharding_steps: Iterable[ShardingStep], *, deadline: float
 ) -> list[str]:
-    """Apply steps in ``group`` on behalf of the home cluster.
+    """Apply steps in ``group`` on behalf of the home group.
 
     Return each step's rejection reason, or "" if it was applied.
     """
     return await group.apply_steps(
-        home_incarnation, [encode(step) for step in sharding_steps], deadline=deadline
+        home_cluster_id, [encode(step) for step in sharding_steps], deadline=deadline
     )
 
 
 async def apply_sharding_step_or_raise(
-    group: GroupClient, home_incarnation: str, step: ShardingStep, *, deadline: float
+    group: GroupClient, home_cluster_id: str, step: ShardingStep, *, deadline: float
 ) -> None:
     """Apply one step in ``group``. Raises ``InvalidMoveStep`` if the step is rejected."""
-    rejections = await apply_sharding_steps(group, home_incarnation, [step], deadline=deadline)
-    if rejections[0]:
-        raise InvalidMoveStep(rejections[0])
+    [rejection_reason] = await apply_sharding_steps(group, home_cluster_id, [step], deadline=deadline)
+    if rejection_reason:
+        raise InvalidMoveStep(rejection_reason)
 
 
 async def save_shard_owners(
@@ -124,31 +121,30 @@ async def save_shard_owners(
     return await update_table(update_unchanged_owners, deadline)
 
 
-# -- tasks of the home cluster -----------------------------------------------------------------------------
+# -- tasks of the home group -------------------------------------------------------------------------------
 
 
 async def publish_table_and_accounts(
     table: ShardOwnerTable, groups: GroupClients, reports: Mapping[str, GroupStateReport], deadline: float
 ) -> dict[str, RaftkvError]:
-    """Send the table and accounts to the groups in ``reports`` that lag. Return the errors by group."""
+    """Send the table and accounts to the groups whose copies are outdated. Return the errors by group."""
     home = groups[table.home]
     accounts_version = await home.get_accounts_version(deadline=deadline)
-    other_states = {name: report.response for name, report in reports.items() if name != table.home}
+    responses = {name: report.response for name, report in reports.items() if name != table.home}
     groups_needing_accounts = {
-        name for name, state in other_states.items() if state.accounts_version < accounts_version
+        name for name, response in responses.items() if response.accounts_version < accounts_version
     }
     accounts = None
     if groups_needing_accounts:
         accounts_version, accounts = await home.get_accounts(deadline=deadline)
     encoded_table = table._replace(accounts_version=accounts_version).encode()
-    # ``state.version`` is the version of the group's copy of the table.
     _, errors = await gather_group_calls(
         {
             name: groups[name].store_table_and_accounts(
                 encoded_table, accounts if name in groups_needing_accounts else None, deadline=deadline
             )
-            for name, state in other_states.items()
-            if name in groups_needing_accounts or state.version < table.version
+            for name, response in responses.items()
+            if name in groups_needing_accounts or response.version < table.version
         }
     )
     return errors
@@ -165,33 +161,30 @@ async def confirm_waiting_groups(
     # The table must be read after the reports were fetched. A waiting group's report can't become outdated in
     # between, because a group neither gains nor loses a shard while it isn't a member.
     table = await _read_current_table(update_table, deadline)
-    # Ignore the reports of incarnations that aren't the current ones in the table.
+    # Ignore reports from clusters other than those that the table now lists.
     reports = {
         name: report
         for name, report in reports.items()
         if table.find_group_name(report.response.cluster_id) == name
     }
-    waiting_groups = {
+    waiting_states = {
         name: report.shard_state
         for name, report in reports.items()
         if needs_confirmation(table, name, report.shard_state)
     }
-    if move_aborts := _plan_move_aborts(table, waiting_groups):
+    if move_aborts := _plan_move_aborts(table, waiting_states):
         table = await save_shard_owners(update_table, table, move_aborts, deadline)
-    # All groups must learn of a new incarnation first, or they could still send requests to the old one.
+    # All groups must first learn a restored group's new cluster id, or they could still call the old cluster.
     errors = await publish_table_and_accounts(table, groups, reports, deadline)
     unresponsive = [
         name
         for name in table.groups
         if (name in errors or name not in reports) and not _is_group_drained(table, name)
     ]
-    if unresponsive:
-        return unresponsive
-    if _plan_move_aborts(table, waiting_groups):
-        # The table changed concurrently, so some moves still need to be aborted. The next call does that.
-        return []
-    await _send_confirmations(table, groups, waiting_groups, deadline)
-    return []
+    # A concurrent change to the table may have left moves to abort. The next call does that.
+    if not unresponsive and not _plan_move_aborts(table, waiting_states):
+        await _send_confirmations(table, groups, waiting_states, deadline)
+    return unresponsive
 
 
 async def _read_current_table(update_table: TableUpdater, deadline: float) -> ShardOwnerTable:
@@ -207,15 +200,15 @@ def _is_group_drained(table: ShardOwnerTable, name: str) -> bool:
 async def _send_confirmations(
     table: ShardOwnerTable,
     groups: GroupClients,
-    waiting_groups: Mapping[str, GroupShardState],
+    waiting_states: Mapping[str, GroupShardState],
     deadline: float,
 ) -> None:
     # A shard's epoch is the sequence number of its last move.
     epochs = [owner.epoch for owner in table.owners]
 
-    # The home cluster comes last, because clients wait for it.
-    for name in sorted(waiting_groups, key=lambda name: name == table.home):
-        shard_state = waiting_groups[name]
+    # The home group comes last, because its confirmation is the one that clients wait for.
+    for name in sorted(waiting_states, key=lambda name: name == table.home):
+        shard_state = waiting_states[name]
         plans = (
             plan_shard_confirmation(table.owners[shard], name, local_shard)
             for shard, local_shard in enumerate(shard_state.local_shards)
@@ -224,10 +217,10 @@ async def _send_confirmations(
         stages = bytes(stage for stage, _ in plans)
         # The group rejects this step if its membership has changed since its report.
         step = steps.ConfirmGroup(shard_state.membership.changed_revision, epochs, stages)
-        rejections = await apply_sharding_steps(
+        [rejection_reason] = await apply_sharding_steps(
             groups[name], table.home_incarnation, [step], deadline=deadline
         )
-        if not rejections[0]:
+        if not rejection_reason:
             logger.info("Group confirmed", group=name)
 
 
@@ -240,14 +233,14 @@ def needs_confirmation(table: ShardOwnerTable, name: str, shard_state: GroupShar
 
 
 def _plan_move_aborts(
-    table: ShardOwnerTable, waiting_groups: Mapping[str, GroupShardState]
+    table: ShardOwnerTable, waiting_states: Mapping[str, GroupShardState]
 ) -> dict[int, ShardOwner]:
-    """Return the owner updates that abort the moves out of ``waiting_groups``.
+    """Return the owner updates that abort the shard moves out of the groups that await confirmation.
 
     They must be stored before those groups can be confirmed.
     """
     updates = {}
-    for name, shard_state in waiting_groups.items():
+    for name, shard_state in waiting_states.items():
         for shard, owner in enumerate(table.owners):
             _, new_owner = plan_shard_confirmation(owner, name, shard_state.local_shards[shard])
             if new_owner != owner:
@@ -259,26 +252,25 @@ def _plan_move_aborts(
 
 
 async def announce_and_check_membership(
-    table: ShardOwnerTable, local_name: str, groups: GroupClients, groups_at_any_incarnation: GroupClients
+    table: ShardOwnerTable, local_name: str, groups: GroupClients, unpinned_groups: GroupClients
 ) -> None:
-    """Announce the local group's addresses, and stop it serving if it is no longer a member.
+    """Announce the local group's addresses, and stop it serving if it no longer belongs to the store.
 
-    The clients in ``groups`` only reach the incarnations in ``table``. Those in
-    ``groups_at_any_incarnation``, one for each other group, also reach a newer incarnation that runs at the
-    same addresses.
+    The clients in ``groups`` are pinned to the cluster ids in ``table``. Those in ``unpinned_groups``, one
+    for each other group, also reach a restored cluster at the same addresses.
     """
     reports = await fetch_state_reports({local_name: groups[local_name]}, background_rpc_deadline())
     local_report = reports.get(local_name)
     if local_report is None or not local_report.shard_state.is_member:
         return
-    membership = local_report.shard_state.membership
+    store_membership = local_report.shard_state.membership
     # This group's status according to the others. It stays None if they can't tell.
     status = None
 
     def announce_to(group: GroupClient) -> Awaitable[GroupStatus]:
         return group.report_incarnation(
             local_report.response.cluster_id,
-            membership.home_incarnation,
+            store_membership.home_incarnation,
             local_report.response.urls,
             deadline=background_rpc_deadline(),
         )
@@ -287,10 +279,10 @@ async def announce_and_check_membership(
         with suppress(RaftkvError):
             status = await announce_to(groups[table.home])
 
-    # This group is the home cluster, or got no answer from it. A restore may have replaced the home cluster
+    # This is the home group, or it got no answer from there. A restore may have replaced the home group
     # itself, which only the groups of the restored store know, so ask all of them.
     if status is None:
-        calls = {other: announce_to(group) for other, group in groups_at_any_incarnation.items()}
+        calls = {other: announce_to(group) for other, group in unpinned_groups.items()}
         statuses, _ = await gather_group_calls(calls)
         if GroupStatus.REPLACED in statuses.values():
             status = GroupStatus.REPLACED
@@ -300,8 +292,8 @@ async def announce_and_check_membership(
     elif status is GroupStatus.REMOVED:
         await apply_sharding_step_or_raise(
             groups[local_name],
-            membership.home_incarnation,
-            steps.LeaveStore(membership.changed_revision),
+            store_membership.home_incarnation,
+            steps.LeaveStore(store_membership.changed_revision),
             deadline=deadline,
         )
         logger.warning("Group was removed from the store, and no longer serves clients", group=local_name)

@@ -1,14 +1,9 @@
 """The RPCs between the groups (Raft clusters) of a sharded store, for shard moves and administration.
 
-One group, the *home cluster*, maintains the table of shard owners and the accounts, and copies both to the
-other groups. It moves a shard by sending them a series of steps, such as ``FreezeShard``. Groups identify
-themselves by their *incarnation*: their cluster id, which changes with each restore from a backup.
+The home cluster, which coordinates the groups, uses them to move shards, and to distribute the table of shard
+owners and the accounts. ``GroupClient`` makes the calls, and ``GroupRpcHandler`` serves them.
 
-``GroupRpcHandler`` serves the calls, and ``GroupClient`` makes them (``await group.apply_steps(...)``),
-either to the local group or to a node of another group.
-
-A call is sent as the method's name in ``_RPC_METHODS``, and positional arguments. The other group may run an
-earlier release, so these names, and the order of arguments and result fields, must not change.
+The other group may run an earlier release, so the order of arguments and result fields must not change.
 """
 
 from __future__ import annotations
@@ -48,8 +43,7 @@ T = TypeVar("T")
 # The version that a group reports if it has no copy of the table or accounts.
 NO_COPY_VERSION = -1
 
-# A command of account changes (users, roles and tokens) ends once it reaches either limit, because the state
-# machine limits the work that a command may do.
+# Account changes are written in batches, because the state machine limits the work per command.
 _MAX_CHANGES_PER_COMMAND = 100
 _MAX_BYTES_PER_COMMAND = 256 << 10
 
@@ -113,8 +107,7 @@ class GroupRpcHandler:
         if handler is None:
             raise BadRequest(f"unknown method {method!r}")
 
-        # ``apply_steps`` and ``freeze_shards`` need no barrier, because the log orders them.
-        if method not in ("steps", "freeze"):
+        if handler not in _METHODS_ORDERED_BY_LOG:
             await self._host.node_interface.read_barrier(deadline)
         try:
             return await handler(self, *arguments, deadline=deadline)
@@ -160,8 +153,8 @@ class GroupRpcHandler:
         ``QuotaExceeded`` or ``DiskFull`` without applying any step.
         """
         steps = [decode_sharding_step(data) for data in encoded_steps]
-        if adds_bytes := sum(step.added_bytes for step in steps if isinstance(step, ImportShardChunk)):
-            await self._host.admit_shard_import(adds_bytes, deadline)
+        if import_bytes := sum(step.added_bytes for step in steps if isinstance(step, ImportShardChunk)):
+            await self._host.admit_shard_import(import_bytes, deadline)
         proposals = [
             self._host.node_interface.propose(encode(ShardingCommand(home_incarnation, step)), deadline)
             for step in steps
@@ -221,6 +214,7 @@ class GroupRpcHandler:
             deadline=deadline,
         )
         shards = frozenset(shard for shard, _ in shard_epochs)
+        # This raises if a shard isn't frozen, so the steps' results need no check.
         metadata = copying.read_metadata_page(self._machine, dict(shard_epochs), copy_started_at_ms)
         return copying.read_changed_rows(self._machine, shards, since), metadata
 
@@ -259,8 +253,7 @@ class GroupRpcHandler:
         # If authentication is required because of a root token, this key may not have been written yet.
         if self._host.accounts.auth_required:
             values[AUTH_REQUIRED_KEY] = b""
-        accounts_version = store.mod_revision(CHANGE_MARKER_KEY)
-        return accounts_version, list(values.items())
+        return store.mod_revision(CHANGE_MARKER_KEY), list(values.items())
 
     async def get_accounts_version(self, *, deadline: float) -> int:
         """Return the version of the accounts: the revision of a marker key that every change rewrites."""
@@ -303,15 +296,18 @@ class GroupRpcHandler:
         newest_table = newest_table._replace(accounts_version=accounts_version)
         if newest_table == local_table:
             return True
+        return await self._try_write_copies(newest_table, changes, deadline)
 
-        # Write the accounts in batches, each of which updates their change marker, and write the table last.
-        # Each command requires that nobody else has written the marker or the table, so that two concurrent
-        # copies can't interleave.
+    async def _try_write_copies(
+        self, table: ShardOwnerTable, account_changes: Iterable[Put | Delete], deadline: float
+    ) -> bool:
+        """Write the account changes in batches, then the table. Return False if another writer intervenes."""
+        store = self._machine.store
         expected_revisions = {key: store.mod_revision(key) for key in (TABLE_KEY, CHANGE_MARKER_KEY)}
         commands: list[list[Put | Delete]] = [
-            [*batch, Put(CHANGE_MARKER_KEY, b"")] for batch in _split_into_batches(changes)
+            [*batch, Put(CHANGE_MARKER_KEY, b"")] for batch in _split_into_batches(account_changes)
         ]
-        commands.append([Put(TABLE_KEY, newest_table.encode())])
+        commands.append([Put(TABLE_KEY, table.encode())])
         for operations in commands:
             conditions = [
                 Compare(key, CompareTarget.MOD_REVISION, CompareOperator.EQUAL, revision)
@@ -337,9 +333,9 @@ class GroupRpcHandler:
         return table if is_current else None
 
     async def fence_incarnation(self, incarnation: str, /, *, deadline: float) -> None:
-        """Permanently stop serving if this cluster is the replaced ``incarnation``."""
+        """Permanently stop serving if ``incarnation``, the id of a replaced cluster, is this cluster's id."""
         if incarnation == self._host.node_interface.cluster_id:
-            # Any cluster may send a ``FenceGroup`` step, so the home cluster's incarnation is left empty.
+            # Any cluster may send a ``FenceGroup`` step, so the home cluster's id is left empty.
             await self.apply_steps("", [encode(FenceGroup())], deadline=deadline)
             logger.error("Group was replaced by a restored one, and no longer serves clients. Stop its nodes")
 
@@ -348,7 +344,7 @@ class GroupRpcHandler:
     ) -> GroupStatus:
         """Handle another group's periodic report, and return that group's status.
 
-        The group sends its own incarnation, that of the home cluster that it follows, and its addresses.
+        The group sends its own cluster id, that of its home cluster, and its addresses.
         """
         sharding = self._host.sharding
         table = self._get_home_table_copy()
@@ -392,6 +388,7 @@ _RPC_METHODS: dict[str, Callable[..., Awaitable[Any]]] = {
     "fence": GroupRpcHandler.fence_incarnation,
 }
 _WIRE_NAMES = {method: name for name, method in _RPC_METHODS.items()}
+_METHODS_ORDERED_BY_LOG = (GroupRpcHandler.apply_steps, GroupRpcHandler.freeze_shards)
 
 
 def _make_rpc_stub(

@@ -170,7 +170,7 @@ class ShardLocator:
             self._table = None
             if (item := self._store.get(TABLE_KEY)) is not None:
                 table = ShardOwnerTable.decode(item.value)
-                # The home cluster stores the version as 0, because there it is the key's revision.
+                # In the home cluster, the stored version is 0, and the key's revision serves as the version.
                 self._table = table._replace(version=table.version or item.mod_revision)
         return self._table
 
@@ -178,12 +178,12 @@ class ShardLocator:
     def is_home(self) -> bool:
         """Whether the local group is the home cluster, which maintains the shard table."""
         table = self.table
-        shards = self.shards
-        return table is not None and shards is not None and table.home == shards.group_name
+        shard_state = self.shards
+        return table is not None and shard_state is not None and table.home == shard_state.group_name
 
     @property
     def identity(self) -> GroupIdentity:
-        """The identity of this group. An unsharded cluster has only a cluster id (its *incarnation*)."""
+        """The identity of this group. An unsharded cluster has only a cluster id."""
         if self.shards is None:
             return GroupIdentity(store="", group="", incarnation=self._cluster_id)
         membership = self.shards.membership
@@ -202,16 +202,16 @@ class ShardLocator:
 
         That is true of members, which receive updates, and of a home cluster that awaits confirmation.
         """
-        shards = self.shards
-        if shards is None or shards.is_member:
+        shard_state = self.shards
+        if shard_state is None or shard_state.is_member:
             return True
-        return self.is_home and shards.membership.status is GroupStatus.WAITING
+        return self.is_home and shard_state.membership.status is GroupStatus.WAITING
 
     @property
     def has_left_store(self) -> bool:
         """Whether this group was removed or replaced."""
-        shards = self.shards
-        return shards is not None and shards.membership.status in (GroupStatus.REMOVED, GroupStatus.REPLACED)
+        state = self.shards
+        return state is not None and state.membership.status in (GroupStatus.REMOVED, GroupStatus.REPLACED)
 
     def is_current_or_replaced_group(self, cluster_id: str) -> bool:
         """Return whether ``cluster_id`` is a group of the store, or was one until a restore replaced it."""
@@ -223,43 +223,43 @@ class ShardLocator:
 
     def require_store_membership(self) -> None:
         """Raise ``GroupNotInStore`` unless this group may serve clients."""
-        shards = self.shards
-        if shards is not None and not shards.is_member:
-            extra: dict[str, object] = {"group_status": shards.membership.status.name.lower()}
-            raise GroupNotInStore(shards.format_non_member_reason(), retry_after_ms=1000, extra=extra)
+        shard_state = self.shards
+        if shard_state is not None and not shard_state.is_member:
+            extra: dict[str, object] = {"group_status": shard_state.membership.status.name.lower()}
+            raise GroupNotInStore(shard_state.format_non_member_reason(), retry_after_ms=1000, extra=extra)
 
     def require_sender_in_store(self, sender: GroupIdentity) -> None:
         """Raise ``GroupNotInStore`` unless both this group and ``sender`` are members of the same store."""
         self.require_store_membership()
         table = self.table
-        name = None if table is None else table.find_group_name(sender.incarnation)
-        if table is None or name is None or table.group_identity(name) != sender:
+        sender_name = None if table is None else table.find_group_name(sender.incarnation)
+        if table is None or sender_name is None or table.group_identity(sender_name) != sender:
             detail = "the group that forwarded the request is not part of this store. Use another group"
             raise GroupNotInStore(detail, retry_after_ms=1000)
 
     async def find_unresponsive_groups(self, deadline: float) -> list[str]:
         """Return the names of the groups that don't complete a linearizable read by the deadline."""
-        groups = dict(self.get_group_clients())
-        calls = (group.get_state(deadline=deadline) for group in groups.values())
+        clients = dict(self.get_group_clients())
+        calls = (client.get_state(deadline=deadline) for client in clients.values())
         results = await asyncio.gather(*calls, return_exceptions=True)
-        return [name for name, result in zip(groups, results, strict=True) if isinstance(result, Exception)]
+        return [name for name, result in zip(clients, results, strict=True) if isinstance(result, Exception)]
 
     # -- checks, which raise ``ShardMoved`` if another group serves the keys -------------------------------
 
     def require_local_shard(self, shard: int | None) -> None:
         """Check that this group serves ``shard``. None, for data that is in no shard, always passes."""
-        shards = self.shards
-        if shards is not None and shard is not None and not shards.served_shard_flags[shard]:
+        shard_state = self.shards
+        if shard_state is not None and shard is not None and not shard_state.served_shard_flags[shard]:
             raise self.make_moved_error(shard)
 
     def admit_key_request(self, key: bytes) -> None:
         """Check that this group serves ``key``, and count the request in the shard's load."""
-        shards = self._machine.shards
+        shard_state = self._machine.shards
         # Fast path for ordinary keys. A key with a leading zero byte may be internal, and in no shard.
         shard = shard_of_key(key) if key[:1] != b"\0" else shard_of_stored_key(key)
-        if shards is None or shard is None:
+        if shard_state is None or shard is None:
             return
-        if not shards.served_shard_flags[shard]:
+        if not shard_state.served_shard_flags[shard]:
             raise self.make_moved_error(shard)
         self.load_tracker.request_counts[shard] += 1
 
@@ -314,13 +314,13 @@ class ShardLocator:
         self.require_local_shard(shard)
         return shard
 
-    def _record_batch_load(self, shards: GroupShardState, commands: Sequence[BatchableCommand]) -> None:
+    def _record_batch_load(self, shard_state: GroupShardState, commands: Sequence[BatchableCommand]) -> None:
         """Count all of a batch's commands in the load of the first command's shard."""
         if not commands:
             return
         # Load statistics are best effort. An invalid command is rejected later, when it is applied.
         with suppress(CrossShardError, IndexError):
-            shard = shards.shard_of_command(commands[0])
+            shard = shard_state.shard_of_command(commands[0])
             # Commands without a shard count towards shard 0.
             self.load_tracker.request_counts[shard or 0] += len(commands)
 
@@ -337,9 +337,9 @@ class ShardLocator:
             self.require_local_shard(self.shards.shard_of_lease(lease))
 
     def make_moved_error(self, shard: int) -> ShardMoved:
-        shards = self.shards
-        assert shards is not None
-        error = ShardMoved(shards.format_not_served_reason(shard), retry_after_ms=10)
+        shard_state = self.shards
+        assert shard_state is not None
+        error = ShardMoved(shard_state.format_not_served_reason(shard), retry_after_ms=10)
         error.shard = shard
         return error
 
@@ -404,21 +404,21 @@ class ShardLocator:
 
         Return None if there are no such keys.
         """
-        shards = self.shards
-        if shards is None or not _stores_unserved_keys(shards):
+        shard_state = self.shards
+        if shard_state is None or not _stores_unserved_keys(shard_state):
             return None
-        serving = shards.served_shard_flags
+        served_shard_flags = shard_state.served_shard_flags
 
         def is_hidden(key: bytes) -> bool:
             shard = shard_of_stored_key(key)
-            return shard is not None and not serving[shard]
+            return shard is not None and not served_shard_flags[shard]
 
         return is_hidden
 
 
-def _stores_unserved_keys(shards: GroupShardState) -> bool:
-    """Return whether a shard that the group doesn't serve may have keys in its store."""
-    for local_shard, is_serving in zip(shards.local_shards, shards.served_shard_flags, strict=True):
+def _stores_unserved_keys(shard_state: GroupShardState) -> bool:
+    """Return whether this node may hold keys of a shard that its group doesn't serve."""
+    for local_shard, is_serving in zip(shard_state.local_shards, shard_state.served_shard_flags, strict=True):
         # The keys are left over from an earlier move, or are the first chunks of an incoming copy.
         if not is_serving and (local_shard.may_have_keys or local_shard.last_chunk_number):
             return True

@@ -1,20 +1,15 @@
 """The server side of ``raftkv shards confirm``, which reassembles a sharded store after a restore.
 
-The store consists of Raft clusters, called *groups*. One of them, the *home cluster*, maintains the table of
-groups and shard owners. Each group *follows* one home cluster: it accepts only that cluster's commands.
+Each group of a sharded store is a Raft cluster, and the home cluster keeps the table of groups and shard
+owners. A group that is restored from a backup gets a new cluster id, and serves no clients until this command
+has entered that id in the table (docs/decisions/48-identity-of-groups.md). The steps are:
 
-Restoring a group gives it a new cluster id, also called its *incarnation*. The restored cluster follows no
-home cluster, and serves no clients until it is confirmed. The cluster that it replaces is *fenced*: it
-permanently stops serving. This module decides which clusters form the store, and which of them owns each
-shard (docs/decisions/48-identity-of-groups.md).
+- Probe all groups. Nothing changes unless they all respond and are consistent with each other.
+- Attach them to this home cluster, so that they accept only its commands.
+- With ``--replace``, fence the replaced clusters, so that they never serve again.
+- Write the new table in one update, on which ``group_status.confirm_waiting_groups`` then acts.
 
-Example: the home cluster g1 is running, and g2 (cluster id B) was lost and restored as cluster C. With
-``--replace``, the command probes the groups, makes C follow g1, and fences B if it still responds. It then
-stores a table in which g2 is C, and B is listed as fenced.
-
-Nothing changes until all groups have responded and are consistent with each other. The decision is stored as
-a single update of the home cluster's table, and ``group_status.confirm_waiting_groups`` carries it out. After
-a failure partway through, repeating the command resumes it.
+After a failure partway through, repeating the command resumes it.
 """
 
 from __future__ import annotations
@@ -61,7 +56,7 @@ _PROBE_TIME_FRACTION = 0.25
 
 
 class DiscoveredCluster(NamedTuple):
-    """A cluster that responded to a probe. ``client`` is bound to this incarnation."""
+    """A cluster that responded to a probe. ``client`` is bound to its cluster id."""
 
     client: GroupClient
     urls: tuple[str, ...]
@@ -74,7 +69,6 @@ class DiscoveredCluster(NamedTuple):
 
     @property
     def is_store_member(self) -> bool:
-        """Whether the cluster is a group of a running store."""
         return self.membership is not None and self.membership.status is GroupStatus.MEMBER
 
     @property
@@ -124,6 +118,26 @@ async def _fetch_cluster_details(
     )
 
 
+class _ClusterProber:
+    """Probes each set of URLs at most once, and collects the results."""
+
+    def __init__(self, connect: GroupConnector) -> None:
+        self._connect = connect
+        self.clusters: dict[_Urls, DiscoveredCluster] = {}
+        self.errors: dict[_Urls, RaftkvError] = {}
+
+    def find_unprobed(self, candidates: Sequence[_Urls]) -> list[_Urls]:
+        probed = self.clusters.keys() | self.errors.keys()
+        return [urls for urls in dict.fromkeys(candidates) if urls not in probed]
+
+    async def probe(self, targets: Sequence[_Urls], deadline: float) -> None:
+        clusters, errors = await gather_group_calls(
+            {urls: probe_cluster(self._connect, urls, deadline) for urls in targets}
+        )
+        self.clusters.update(clusters)
+        self.errors.update(errors)
+
+
 class RestoreConfirmer:
     """Performs one run of ``raftkv shards confirm``, on a node of the home cluster."""
 
@@ -150,44 +164,52 @@ class RestoreConfirmer:
     async def commit_new_table(
         self, addresses: Mapping[str, Sequence[str]], deadline: float
     ) -> RestoreConfirmationResult:
-        """Store the table with the new incarnations. Raises ``ChangeRefused`` if they don't form a store.
+        """Enter the restored clusters in the table. Raises ``ChangeRefused`` if they don't form a store.
 
         ``addresses`` maps group names to URLs, for the groups whose addresses differ from the table's.
         """
         home_state = await self._local_client.get_state(deadline=deadline)
-        home = await _fetch_cluster_details(
+        home_cluster = await _fetch_cluster_details(
             self._local_client, fallback_urls=(), state=home_state, deadline=deadline
         )
-        _require_home_cluster(home, addresses)
-        old_table, clusters = await self._discover_clusters(home, addresses, deadline)
-        restored_groups = self._validate_and_find_restored_groups(old_table, clusters)
+        _require_home_cluster(home_cluster, addresses)
+        old_table, clusters = await self._discover_clusters(home_cluster, addresses, deadline)
+        self._validate_clusters(old_table, clusters)
+        # This includes lost groups that an empty cluster replaces.
+        restored_groups = [
+            name
+            for name, cluster in clusters.items()
+            if old_table.find_group_name(cluster.state.cluster_id) != name
+        ]
         if not restored_groups:
             if all(cluster.is_store_member for cluster in clusters.values()):
                 raise ChangeRefused(
                     "all groups are serving, so there is nothing to confirm. If a restored one is elsewhere, "
                     "name it with --group NAME=URLS"
                 )
-            # An earlier run has already stored the decision.
+            # An earlier run has already written the table.
             return RestoreConfirmationResult(old_table, incomplete_shards=[])
+        if not self._replaces_old_groups:
+            _require_all_groups_restored(clusters, restored_groups)
         try:
             reports = await self._make_clusters_follow_home(old_table, clusters, deadline)
             if self._replaces_old_groups:
                 await self._fence_old_incarnations(old_table, restored_groups, deadline)
-            table = await self._change_table(
+            new_table = await self._change_table(
                 lambda current: self._build_new_table(current, old_table, clusters, reports), deadline
             )
         except RaftkvError as error:
             error.detail = f"the confirmation isn't complete, so repeat it: {error.detail}"
             error.outcome = Outcome.UNKNOWN
             raise
-        incomplete_shards = _find_incomplete_shards(table, reports, restored_groups)
+        incomplete_shards = _find_incomplete_shards(new_table, reports, restored_groups)
         logger.warning(
             "Restore confirmed",
             groups=restored_groups,
             replace=self._replaces_old_groups,
             incomplete_shards=incomplete_shards,
         )
-        return RestoreConfirmationResult(table, incomplete_shards)
+        return RestoreConfirmationResult(new_table, incomplete_shards)
 
     # -- discovering and validating clusters ---------------------------------------------------------------
 
@@ -200,12 +222,11 @@ class RestoreConfirmer:
         therefore repeats until no new addresses turn up.
         """
         table = home.table
-        # A restored home cluster has no table, or a table that still names its previous incarnation.
+        # A restored home cluster has no table, or a table that still has its previous cluster id.
         is_home_restored = home.table is None or home.table.home_incarnation != home.state.cluster_id
         replaces_old_home = is_home_restored and self._replaces_old_groups
         forms_separate_store = is_home_restored and not self._replaces_old_groups
-        clusters_by_urls: dict[_Urls, DiscoveredCluster] = {}
-        probe_errors: dict[_Urls, RaftkvError] = {}
+        prober = _ClusterProber(self._connect)
         while True:
             group_urls = _collect_other_group_urls(table, addresses)
             if forms_separate_store and table is not None:
@@ -214,26 +235,17 @@ class RestoreConfirmer:
             if replaces_old_home and table is not None:
                 # The old clusters may still be running, and may know of groups that are in no backup.
                 candidate_urls += [group.urls for group in table.groups.values()]
-            unprobed = [
-                urls
-                for urls in dict.fromkeys(candidate_urls)
-                if urls not in clusters_by_urls and urls not in probe_errors
-            ]
+            unprobed = prober.find_unprobed(candidate_urls)
             if not unprobed:
                 break
-            probe_deadline = _compute_probe_deadline(deadline)
-            new_clusters, new_errors = await gather_group_calls(
-                {urls: probe_cluster(self._connect, urls, probe_deadline) for urls in unprobed}
-            )
-            clusters_by_urls = clusters_by_urls | new_clusters
-            probe_errors = probe_errors | new_errors
+            await prober.probe(unprobed, _compute_probe_deadline(deadline))
             if is_home_restored:
-                table = self._select_latest_table(home, list(clusters_by_urls.values()))
+                table = self._select_latest_table(home, list(prober.clusters.values()))
 
-        _require_all_groups_responded(group_urls, probe_errors)
+        _require_all_groups_responded(group_urls, prober.errors)
         if table is None:
             raise ChangeRefused("this cluster was not restored from the home cluster of these groups")
-        clusters = {name: clusters_by_urls[urls] for name, urls in group_urls.items()}
+        clusters = {name: prober.clusters[urls] for name, urls in group_urls.items()}
 
         # A removed group's own copy of the table still lists it, and may be the copy that was selected.
         if replaces_old_home:
@@ -244,19 +256,19 @@ class RestoreConfirmer:
         self, home: DiscoveredCluster, others: Sequence[DiscoveredCluster]
     ) -> ShardOwnerTable | None:
         """Return this store's latest table, preferring those of running groups to those from backups."""
-        # A group's id is the cluster id of its first incarnation. If this cluster's backup predates sharding,
-        # it has no group id, so any of its ancestors may have become the home cluster.
+        # A group's id is its original cluster id. If this cluster's backup predates sharding, it has no group
+        # id, so any of its ancestors may have become the home cluster.
         home_group_ids = self._ancestor_cluster_ids if home.membership is None else [home.membership.group_id]
         ranked_tables = []
         for cluster in (home, *others):
             table = cluster.table
             if table is None:
                 continue
-            is_of_this_store = (
+            belongs_to_this_store = (
                 table.groups[table.home].id in home_group_ids
                 or table.home_incarnation in self._ancestor_cluster_ids
             )
-            if is_of_this_store:
+            if belongs_to_this_store:
                 rank = (cluster.is_store_member, table.version)
                 ranked_tables.append((rank, table))
         if not ranked_tables:
@@ -264,51 +276,28 @@ class RestoreConfirmer:
         _, latest_table = max(ranked_tables, key=itemgetter(0))
         return latest_table
 
-    def _validate_and_find_restored_groups(
+    def _validate_clusters(
         self, old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster]
-    ) -> list[str]:
-        """Return the names of the groups with a new cluster: a restored one, or an empty replacement.
-
-        Raises ``ChangeRefused`` if the clusters can't form a store.
-        """
-        home_incarnation = clusters[old_table.home].state.cluster_id
-        restored_groups = [
-            name
-            for name, cluster in clusters.items()
-            if old_table.find_group_name(cluster.state.cluster_id) != name
-        ]
+    ) -> None:
+        home_cluster_id = clusters[old_table.home].state.cluster_id
         for name, cluster in clusters.items():
-            if reason := self._find_rejection_reason(old_table, name, cluster, home_incarnation):
+            if reason := self._find_rejection_reason(old_table, name, cluster, home_cluster_id):
                 raise ChangeRefused(f"nothing was changed: the cluster at {','.join(cluster.urls)} {reason}")
-        if restored_groups and not self._replaces_old_groups:
-            if running := [name for name in clusters if name not in restored_groups]:
-                raise ChangeRefused(
-                    f"nothing was changed: {', '.join(restored_groups)} would serve together with "
-                    f"{', '.join(running)} of the running store. To replace the old groups permanently, add "
-                    "--replace. For a separate store, restore all groups, and name them with "
-                    "--group NAME=URLS"
-                )
-            if unsharded := [name for name, cluster in clusters.items() if cluster.membership is None]:
-                raise ChangeRefused(
-                    f"nothing was changed: the cluster for {unsharded[0]} was not restored from a backup of "
-                    "this store. To use it anyway, add --replace"
-                )
-        return restored_groups
 
     def _find_rejection_reason(
-        self, old_table: ShardOwnerTable, name: str, cluster: DiscoveredCluster, home_incarnation: str
+        self, old_table: ShardOwnerTable, name: str, cluster: DiscoveredCluster, home_cluster_id: str
     ) -> str | None:
         """Return why ``cluster`` can't serve as the group ``name``, or None if it can."""
         membership = cluster.membership
         table_entry = old_table.groups.get(name)
         cluster_id = cluster.state.cluster_id
-        knows_it_was_replaced = membership is not None and membership.status is GroupStatus.REPLACED
-        if cluster_id in old_table.fenced_incarnations or knows_it_was_replaced:
+        is_marked_replaced = membership is not None and membership.status is GroupStatus.REPLACED
+        if cluster_id in old_table.fenced_incarnations or is_marked_replaced:
             return "was permanently replaced. Restore it again"
         if membership is None:
             is_home_from_unsharded_backup = name == old_table.home
             can_replace_lost_group = (
-                cluster.is_empty and table_entry is not None and cluster_id != home_incarnation
+                cluster.is_empty and table_entry is not None and cluster_id != home_cluster_id
             )
             if is_home_from_unsharded_backup or can_replace_lost_group:
                 return None
@@ -317,17 +306,17 @@ class RestoreConfirmer:
         if table_entry is None:
             # The group was removed after its backup, so the table has no group id to compare.
             ids_match = (
-                membership.store_id == old_table.store_id or membership.home_incarnation == home_incarnation
+                membership.store_id == old_table.store_id or membership.home_incarnation == home_cluster_id
             )
         else:
             ids_match = membership.group_id == table_entry.id
         if membership.name != name or not ids_match:
             return f"is not group {name} of this store"
 
-        follows_other_home = membership.home_incarnation not in (_NO_HOME_CLUSTER, home_incarnation)
-        can_follow_this_home = membership.status is GroupStatus.WAITING and not follows_other_home
+        has_other_home = membership.home_incarnation not in (_NO_HOME_CLUSTER, home_cluster_id)
+        can_be_attached = membership.status is GroupStatus.WAITING and not has_other_home
         is_already_in_table = old_table.find_group_name(cluster_id) == name
-        if can_follow_this_home or is_already_in_table:
+        if can_be_attached or is_already_in_table:
             return None
         return "belongs to another store, or was removed"
 
@@ -340,12 +329,12 @@ class RestoreConfirmer:
     async def _make_clusters_follow_home(
         self, old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster], deadline: float
     ) -> dict[str, GroupStateReport]:
-        """Make all clusters follow this home cluster, and return their states.
+        """Attach all clusters to this home cluster, and return their state reports.
 
         If this home cluster was restored, the shard states no longer change afterwards, because the groups
         now reject the commands of the old home cluster.
         """
-        home_incarnation = clusters[old_table.home].state.cluster_id
+        home_cluster_id = clusters[old_table.home].state.cluster_id
         store_id = self._choose_store_id(old_table, clusters)
         # The revision that the clusters skip ahead to, past any that clients may remember from an old group.
         start_revision = max(cluster.state.restored_revision for cluster in clusters.values())
@@ -371,7 +360,7 @@ class RestoreConfirmer:
                     old_table.first_sharded_lease_id,
                     start_revision,
                 )
-            await apply_sharding_step_or_raise(cluster.client, home_incarnation, step, deadline=deadline)
+            await apply_sharding_step_or_raise(cluster.client, home_cluster_id, step, deadline=deadline)
         reports = await fetch_state_reports(
             {name: cluster.client for name, cluster in clusters.items()}, deadline
         )
@@ -382,16 +371,12 @@ class RestoreConfirmer:
     def _build_new_table(
         self,
         current_table: ShardOwnerTable,
-        old_table: ShardOwnerTable,
+        validated_table: ShardOwnerTable,
         clusters: Mapping[str, DiscoveredCluster],
         reports: Mapping[str, GroupStateReport],
     ) -> ShardOwnerTable:
-        """Return the table with the new incarnations.
-
-        ``current_table`` is the home cluster's table. ``old_table`` is the table that ``clusters`` were
-        validated against.
-        """
-        home_incarnation = clusters[old_table.home].state.cluster_id
+        """Return the home cluster's ``current_table``, updated with the ids and URLs of ``clusters``."""
+        home_cluster_id = clusters[validated_table.home].state.cluster_id
         groups = {
             name: GroupEntry(
                 reports[name].shard_state.membership.group_id, cluster.state.cluster_id, cluster.urls
@@ -402,11 +387,11 @@ class RestoreConfirmer:
         if current_ids == _collect_cluster_ids(groups):
             # A concurrent run of the same command has already stored this table.
             return current_table
-        is_home_restored = current_table.home_incarnation != home_incarnation
-        if not is_home_restored and current_ids != _collect_cluster_ids(old_table.groups):
+        is_home_restored = current_table.home_incarnation != home_cluster_id
+        if not is_home_restored and current_ids != _collect_cluster_ids(validated_table.groups):
             raise ChangeRefused("the groups were changed concurrently")
 
-        fenced = _list_fenced_cluster_ids(old_table, clusters) if self._replaces_old_groups else ()
+        fenced_ids = _list_fenced_cluster_ids(validated_table, clusters) if self._replaces_old_groups else ()
 
         if not is_home_restored:
             # The shard owners and the pending group removals are still valid.
@@ -414,20 +399,20 @@ class RestoreConfirmer:
             groups = {
                 name: group._replace(is_leaving=name in leaving_groups) for name, group in groups.items()
             }
-            return current_table._replace(groups=groups, fenced_incarnations=fenced)
+            return current_table._replace(groups=groups, fenced_incarnations=fenced_ids)
         # The home cluster itself was restored, so recover the shard owners from the groups' states.
-        owners = _recover_shard_owners(old_table, reports)
+        owners = _recover_shard_owners(validated_table, reports)
         return current_table._replace(
             groups=groups,
             owners=owners,
-            store_id=self._choose_store_id(old_table, clusters),
-            fenced_incarnations=fenced,
+            store_id=self._choose_store_id(validated_table, clusters),
+            fenced_incarnations=fenced_ids,
         )
 
     async def _fence_old_incarnations(
         self, old_table: ShardOwnerTable, restored_groups: Sequence[str], deadline: float
     ) -> None:
-        """Fence the old incarnations that respond, so that they permanently stop serving.
+        """Fence the replaced clusters that respond, so that they permanently stop serving.
 
         The others learn that they were replaced when they next report to a group that has the new table.
         """
@@ -554,6 +539,22 @@ def _require_addresses_if_home_moved(
             "nothing was changed: this home cluster was restored at new addresses. For a separate store, "
             f"restore all groups, and add {options}. To replace the old home cluster permanently, "
             "add --replace"
+        )
+
+
+def _require_all_groups_restored(
+    clusters: Mapping[str, DiscoveredCluster], restored_groups: Sequence[str]
+) -> None:
+    if running := [name for name in clusters if name not in restored_groups]:
+        raise ChangeRefused(
+            f"nothing was changed: {', '.join(restored_groups)} would serve together with "
+            f"{', '.join(running)} of the running store. To replace the old groups permanently, add "
+            "--replace. For a separate store, restore all groups, and name them with --group NAME=URLS"
+        )
+    if unsharded := [name for name, cluster in clusters.items() if cluster.membership is None]:
+        raise ChangeRefused(
+            f"nothing was changed: the cluster for {unsharded[0]} was not restored from a backup of "
+            "this store. To use it anyway, add --replace"
         )
 
 

@@ -58,9 +58,8 @@ class ShardLoadTracker:
     async def get_stats(self) -> list[ShardStats]:
         """Return each shard's load. Sizes are cached for a minute, and stay stale during a slow rescan."""
         loop = asyncio.get_running_loop()
-        if (
-            self._size_scan_task is None or self._size_scan_task.done()
-        ) and loop.time() >= self._next_scan_at_s:
+        is_scanning = self._size_scan_task is not None and not self._size_scan_task.done()
+        if not is_scanning and loop.time() >= self._next_scan_at_s:
             self._size_scan_task = loop.create_task(self._scan_shard_sizes())
         if self._size_scan_task is not None and not self._size_scan_task.done():
             await asyncio.wait({self._size_scan_task}, timeout=_MAX_SCAN_WAIT_S)
