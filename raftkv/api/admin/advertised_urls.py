@@ -17,9 +17,9 @@ from raftkv.database.status import NodeStatus
 
 def select_internal_urls(database: Database, local_status: NodeStatus, host_header: str) -> dict[str, str]:
     """Return the members' internal URLs by node id, or {} if the client needs the advertised URLs."""
-    if "internal_url" not in local_status or not _is_internal_client(
-        host_header, local_status["url"], local_status["internal_url"]
-    ):
+    if "internal_url" not in local_status:
+        return {}
+    if not _is_internal_client(host_header, local_status["url"], local_status["internal_url"]):
         return {}
     statuses = {peer.node: peer.status or {} for peer in database.privileged_node.peers()}
     statuses[local_status["node"]] = local_status

@@ -1,18 +1,11 @@
 """Request authentication, by the ``Authorization`` header or, in its absence, the client certificate.
 
-Users are verified against the replicated *accounts* (users, roles and tokens). Nodes identify themselves with
-a *node certificate*, which contains ``NODE_URI``, or with the *root token*, the administrator's secret in
-their configuration.
+The result is an ``AuthorizedDatabase``: a view of the node's database that enforces the user's permissions.
+Users are verified against the replicated accounts. Nodes identify themselves with a certificate that contains
+``NODE_URI``, or with the root token from their configuration.
 
-A sharded store consists of several clusters, called *groups*. A request forwarded by another group has the
-client's address in ``FORWARDED_HEADER``. It carries the user's original ``Authorization`` header, or, in
-``CERT_NAME_HEADER``, the name that the forwarding node read from the user's certificate. The forwarding
-node's own certificate grants such a request no permissions.
-
-Authentication yields the *user's database*: an ``AuthorizedDatabase``, which wraps the node's database and
-enforces the user's permissions. It is cached by header value, so that credentials aren't verified for each
-request. The cache needs no invalidation, because the wrapper's ``Session`` always reflects the current
-permissions, and detects when its credentials are no longer valid.
+In a sharded store, a request forwarded by another Raft group carries the original client's address and
+credentials (``build_identity_headers``). The forwarding node's own certificate grants it no permissions.
 """
 
 from __future__ import annotations
@@ -60,9 +53,8 @@ class RequestAuthenticator:
         self.database = database
         self._credential_verifier = Authenticator(database.accounts)
 
-        # The key is one of: the ``Authorization`` header value; ``_NODE_CERTIFICATE_KEY``;
-        # ``_COMMON_NAME_KEY_PREFIX`` plus a certificate's common name; ``_ETCD_LOGIN_KEY_PREFIX`` plus a
-        # token that was sent to etcd's API.
+        # Avoids verifying credentials for each request. It needs no invalidation, because each ``Session``
+        # reflects the current permissions, and detects when its credentials are no longer valid.
         self._database_cache: dict[str, AuthorizedDatabase] = {}
 
     def _get_cached_database(self, headers: MultiMapping[str]) -> AuthorizedDatabase | None:
@@ -98,34 +90,34 @@ class RequestAuthenticator:
         session = self._credential_verifier.create_node_session()
         return self._create_and_cache_database(_NODE_CERTIFICATE_KEY, session)
 
-    def is_forwarded_by_node(self, http: web.BaseRequest) -> bool:
+    def is_forwarded_by_node(self, request: web.BaseRequest) -> bool:
         """Return whether a node forwarded the request, as proven by a node certificate or the root token."""
-        if FORWARDED_HEADER not in http.headers:
+        if FORWARDED_HEADER not in request.headers:
             return False
-        if is_node_certificate(_get_peer_certificate(http.transport)):
+        if is_node_certificate(_get_peer_certificate(request.transport)):
             return True
-        tokens = http.headers.get(NODE_TOKEN_HEADER, "").split()[:_MAX_NODE_TOKENS]
+        tokens = request.headers.get(NODE_TOKEN_HEADER, "").split()[:_MAX_NODE_TOKENS]
         return any(map(self._credential_verifier.is_root_token, tokens))
 
-    def resolve_client_address(self, http: web.BaseRequest) -> str:
+    def resolve_client_address(self, request: web.BaseRequest) -> str:
         """Return the client's address. For a request forwarded by a node, this is the original client."""
         return (
-            http.headers[FORWARDED_HEADER]
-            if self.is_forwarded_by_node(http)
-            else get_client_address(http.transport)
+            request.headers[FORWARDED_HEADER]
+            if self.is_forwarded_by_node(request)
+            else get_client_address(request.transport)
         )
 
-    def needs_account_lookup(self, http: web.BaseRequest) -> bool:
+    def needs_account_lookup(self, request: web.BaseRequest) -> bool:
         """Return whether the request's credentials must be verified against the replicated accounts.
 
         The root token and node certificates need no lookup.
         """
-        if AUTHORIZATION_HEADER in http.headers:
-            return not self._has_root_token(http)
-        if CERT_NAME_HEADER in http.headers:
+        if AUTHORIZATION_HEADER in request.headers:
+            return not self._has_root_token(request)
+        if CERT_NAME_HEADER in request.headers:
             return True
-        certificate_name = _get_encoded_certificate_name(http.transport)
-        return certificate_name is not None and certificate_name != NODE_URI
+        encoded_cert_name = _get_encoded_certificate_name(request.transport)
+        return encoded_cert_name is not None and encoded_cert_name != NODE_URI
 
     def etcd_call_needs_account_lookup(self, token: str, transport: Any) -> bool:
         """Return whether an etcd call's token, or else its certificate, needs an account lookup."""
@@ -133,14 +125,14 @@ class RequestAuthenticator:
             return bool(_get_peer_certificate(transport))
         return not self._credential_verifier.is_root_token(token.removeprefix("Bearer "))
 
-    def _has_root_token(self, http: web.BaseRequest) -> bool:
-        scheme, _, token = http.headers.get(AUTHORIZATION_HEADER, "").partition(" ")
+    def _has_root_token(self, request: web.BaseRequest) -> bool:
+        scheme, _, token = request.headers.get(AUTHORIZATION_HEADER, "").partition(" ")
         if scheme.lower() == "basic":
             name, password = _parse_basic_auth(token)
             return name == ROOT and self._credential_verifier.is_root_token(password)
         return scheme.lower() == "bearer" and self._credential_verifier.is_root_token(token.strip())
 
-    async def authenticate(self, http: web.BaseRequest) -> AuthorizedDatabase:
+    async def authenticate(self, request: web.BaseRequest) -> AuthorizedDatabase:
         """Authenticate a request, and return the user's database.
 
         The first of these credentials that is present decides:
@@ -151,26 +143,26 @@ class RequestAuthenticator:
 
         Raises ``Unauthenticated`` and ``TooManyLogins``.
         """
-        auth_headers = http.headers.getall(AUTHORIZATION_HEADER, ())
-        if CERT_NAME_HEADER in http.headers and not self.is_forwarded_by_node(http):
+        auth_headers = request.headers.getall(AUTHORIZATION_HEADER, ())
+        if CERT_NAME_HEADER in request.headers and not self.is_forwarded_by_node(request):
             raise Unauthenticated(f"only nodes may send {CERT_NAME_HEADER}, with requests that they forward")
 
         # A false claim gains nothing: only a node can have set ``CERT_NAME_HEADER``, as checked above.
-        claims_forwarded = FORWARDED_HEADER in http.headers
+        claims_forwarded = FORWARDED_HEADER in request.headers
         if claims_forwarded:
-            certificate_name = http.headers.get(CERT_NAME_HEADER)
+            encoded_cert_name = request.headers.get(CERT_NAME_HEADER)
         else:
-            certificate_name = _get_encoded_certificate_name(http.transport)
+            encoded_cert_name = _get_encoded_certificate_name(request.transport)
 
         # In an RPC between groups (``SENDER_HEADER`` names the calling group), the node certificate takes
         # precedence, because the token may be valid only in the sender's group.
-        is_group_rpc = SENDER_HEADER in http.headers and not claims_forwarded
-        if certificate_name == NODE_URI and (is_group_rpc or not auth_headers):
+        is_group_rpc = SENDER_HEADER in request.headers and not claims_forwarded
+        if encoded_cert_name == NODE_URI and (is_group_rpc or not auth_headers):
             return self._authenticate_node()
 
         # Without a header, only a user's certificate remains.
         if not auth_headers:
-            database = self._authenticate_common_name(unquote(certificate_name or ""))
+            database = self._authenticate_common_name(unquote(encoded_cert_name or ""))
             if database is None:
                 raise Unauthenticated(
                     "this cluster requires credentials: send a token, or a user and a password"
@@ -181,15 +173,15 @@ class RequestAuthenticator:
             raise Unauthenticated(
                 f"the request has {len(auth_headers)} {AUTHORIZATION_HEADER} headers: send one"
             )
-        if (cached := self._get_cached_database(http.headers)) is not None:
+        if (cached := self._get_cached_database(request.headers)) is not None:
             # A cache hit would confirm a guessed password, so the rate limit applies here too.
             if cached.session.is_password_login:
-                self._throttle_password_login(http, cached.session)
+                self._throttle_password_login(request, cached.session)
             return cached
-        session = await self._verify_authorization_header(http, auth_headers[0])
+        session = await self._verify_authorization_header(request, auth_headers[0])
         return self._create_and_cache_database(auth_headers[0], session)
 
-    async def _verify_authorization_header(self, http: web.BaseRequest, header: str) -> Session:
+    async def _verify_authorization_header(self, request: web.BaseRequest, header: str) -> Session:
         """Verify a Bearer token or a Basic password. A password login is remembered on the connection."""
         scheme, _, credentials = header.partition(" ")
         match scheme.lower():
@@ -197,9 +189,9 @@ class RequestAuthenticator:
                 session = self._credential_verifier.authenticate_token(credentials.strip())
             case "basic":
                 user, password = _parse_basic_auth(credentials)
-                login_source = (self.resolve_client_address(http), user)
+                login_source = (self.resolve_client_address(request), user)
                 session = await self._credential_verifier.authenticate_password(login_source, password)
-                if (connection := _get_connection(http)) is not None:
+                if (connection := _get_connection(request)) is not None:
                     connection.password_session = session
             case _:
                 raise Unauthenticated(
@@ -207,12 +199,12 @@ class RequestAuthenticator:
                 )
         return session
 
-    def _throttle_password_login(self, http: web.BaseRequest, session: Session) -> None:
+    def _throttle_password_login(self, request: web.BaseRequest, session: Session) -> None:
         """Apply the password-guessing rate limit, unless this connection has logged in with ``session``."""
-        connection = _get_connection(http)
+        connection = _get_connection(request)
         if connection is None or connection.password_session is not session:
             self._credential_verifier.password_verifier.check_rate_limit(
-                (self.resolve_client_address(http), session.user)
+                (self.resolve_client_address(request), session.user)
             )
         if connection is not None:
             connection.password_session = session
@@ -273,10 +265,10 @@ class HttpCredentials:
     __slots__ = ("_audit_record", "_authenticator", "_http")
 
     def __init__(
-        self, authenticator: RequestAuthenticator, http: web.BaseRequest, audit_record: AuditRecord
+        self, authenticator: RequestAuthenticator, request: web.BaseRequest, audit_record: AuditRecord
     ) -> None:
         self._authenticator = authenticator
-        self._http = http
+        self._http = request
         self._audit_record = audit_record
 
     def needs_account_lookup(self) -> bool:
@@ -295,17 +287,17 @@ class HttpCredentials:
         Raises ``GroupNotInStore``, and the errors of ``RequestAuthenticator.authenticate``.
         """
         authenticator = self._authenticator
-        http = self._http
-        database = await authenticator.authenticate(http)
+        request = self._http
+        database = await authenticator.authenticate(request)
 
         # The forwarding node has already counted the request towards the user's limits.
-        if FORWARDED_HEADER in http.headers and authenticator.is_forwarded_by_node(http):
+        if FORWARDED_HEADER in request.headers and authenticator.is_forwarded_by_node(request):
             session = replace(database.session, counts_toward_limits=False)
 
             # The user's name is only as trustworthy as the node that forwarded it. That node's root token can
             # be revoked, so the session must keep checking it.
-            if CERT_NAME_HEADER in http.headers:
-                session = session.with_validity_check(lambda: authenticator.is_forwarded_by_node(http))
+            if CERT_NAME_HEADER in request.headers:
+                session = session.with_validity_check(lambda: authenticator.is_forwarded_by_node(request))
             database = AuthorizedDatabase(authenticator.database, session)
         self._audit_record.database = database
         if not (database.session.is_root or database.sharding.has_store_wide_accounts):
@@ -325,9 +317,9 @@ def build_identity_headers(connection: HttpConnection, authorization: str | None
     return headers
 
 
-def _get_connection(http: web.BaseRequest) -> HttpConnection | None:
+def _get_connection(request: web.BaseRequest) -> HttpConnection | None:
     """Return the request's connection, or None if the client has disconnected."""
-    return None if http.transport is None else cast(HttpConnection, http.transport.get_protocol())
+    return None if request.transport is None else cast(HttpConnection, request.transport.get_protocol())
 
 
 def _get_encoded_certificate_name(transport: Any) -> str | None:

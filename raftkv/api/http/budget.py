@@ -1,17 +1,13 @@
-"""The byte budget: a limit on the memory that clients can make a node use (``--max-buffer-bytes``).
+"""A limit on the memory that clients can make a node use (``--max-buffer-bytes``).
 
 Memory is counted in two ways:
 
-- Memory in use is *charged* to the ``ByteBudget``: incoming request bodies, unread responses and watch
-  events. Small requests and responses aren't charged, because their number is limited.
-- A large read *reserves* memory from a ``MemoryPool`` in advance (see ``memory_reservation.py``).
+- Memory in use is charged to the ``ByteBudget``: incoming request bodies, unread responses and watch events.
+  Small requests and responses aren't charged, because their number is limited.
+- A large read reserves memory from a ``MemoryPool`` in advance (see ``memory_reservation.py``).
 
 For example, with a budget of 256 MiB, clients' reads may reserve 128 MiB, and forwarded reads 64 MiB. That
 leaves 64 MiB for other requests, even if nobody reads the large responses.
-
-A stream of etcd's API is *paused* while its client doesn't read, and may stay so indefinitely. The buffered
-messages of such streams are therefore limited to a quarter of the budget, and so is the unread data on their
-connections (decision 71).
 """
 
 from __future__ import annotations
@@ -55,7 +51,8 @@ class ByteBudget:
         # have a separate pool, so that two groups can't deadlock by waiting for each other's memory.
         self.client_pool = MemoryPool(limit_bytes // 2)
         self.forwarded_pool = MemoryPool(limit_bytes // 4)
-        # The size of the messages buffered by paused etcd streams, and its limit.
+        # Messages buffered for etcd streams whose clients have stopped reading, possibly forever. The same
+        # limit applies separately to the unread data on their connections (decision 71).
         self.paused_stream_bytes = 0
         self.max_paused_stream_bytes = limit_bytes // 4
 

@@ -1,15 +1,9 @@
 """Limits on client connections: the connection count, idle eviction and slow readers.
 
-- At the connection limit, the longest-idle connections are evicted. If none is idle, new clients get a 503
-  (``OverloadRejectionProtocol``).
-- A connection is *stalled* while its client reads none of a pending response, and is reset after a timeout.
-  The timeout is shorter if the *byte budget* (the node's limit on memory for clients) is exhausted, or large
-  reads are waiting for memory. Watchers are disconnected first, because they can resume.
-- etcd clients might not resume, so connections with etcd streams (``has_pausable_streams``) are exempt from
-  the stall timeout, as long as their total unread data fits into their share of the byte budget.
-- Thousands of connections can close simultaneously, for example when a proxy restarts. Only a few are cleaned
-  up in each event loop iteration, so that heartbeats aren't delayed.
-- Stalls are detected by checking all connections once a second, so requests need no timers for this.
+At the connection limit, the longest-idle connections are evicted. If none is idle, new clients get a 503.
+
+A client that stops reading its response (a stall) ties up memory, so it is disconnected after a timeout. All
+connections are checked for stalls once a second, so requests need no timers for this.
 """
 
 from __future__ import annotations
@@ -42,7 +36,7 @@ _MIN_IDLE_S = 0.5
 # handshake immediately, unless the client has leaked the connection.
 _MIN_IDLE_IF_UNUSED_S = 0.02
 
-# The stall timeout while the byte budget is exhausted, or large reads are waiting for memory.
+# The stall timeout while memory for clients (``ByteBudget``) is exhausted, or large reads wait for it.
 LOW_MEMORY_STALL_TIMEOUT_S = 2.0
 
 # The transport's low-water mark: writing resumes when fewer bytes are buffered.
@@ -57,8 +51,7 @@ _CLEANUP_BATCH_SIZE = 32
 # A batch grows to 1/128 of the backlog if that is larger, so that cleanup keeps up with any disconnect rate.
 _CLEANUP_BACKLOG_DIVISOR = 128
 
-# A connection above the limit *lingers*: it is held open for a 503 response. Only a few may linger, because
-# they use reserved file descriptors.
+# Only a few rejected connections are held open for their 503, because they use reserved file descriptors.
 _MAX_LINGERING_REJECTIONS = 32
 _REJECTION_LINGER_S = 2.0
 
@@ -154,7 +147,10 @@ class ConnectionRegistry:
         self.set_unread_bytes(connection, 0)
 
     def schedule_cleanup(self, cleanup: Callable[[], None]) -> None:
-        """Queue the cleanup of a closed connection. Cleanups run in batches, in FIFO order."""
+        """Queue the cleanup of a closed connection. Cleanups run in batches, in FIFO order.
+
+        Otherwise, thousands of simultaneous disconnects, as in a proxy restart, would delay heartbeats.
+        """
         if not self._pending_cleanups:
             asyncio.get_running_loop().call_soon(self._run_cleanup_batch)
         self._pending_cleanups.append(cleanup)
@@ -265,7 +261,7 @@ class ConnectionRegistry:
         self._disconnect_stalled(now_s)
 
     def _disconnect_stalled(self, now_s: float) -> None:
-        """Reset the connections that have been stalled for too long, starting with watchers."""
+        """Reset the connections that have stalled for too long. Watchers go first, as they can resume."""
 
         def watchers_then_oldest(item: tuple[ManagedConnection, _WriteStall]) -> tuple[bool, float]:
             connection, stall = item
@@ -295,7 +291,7 @@ class ConnectionRegistry:
         return timeout_s
 
     def _select_stall_exempt_connections(self) -> set[ManagedConnection]:
-        """Return the stalled connections that may stay open indefinitely.
+        """Return the stalled connections that may stay open, because their etcd clients might not resume.
 
         Connections with the least unread data come first. For example, if paused streams may hold 64 MiB, and
         three connections have 10, 20 and 40 MiB unread, the first two are exempt.

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from http import HTTPStatus
-from typing import Any
+from typing import Any, NamedTuple
 
 from aiohttp import HttpVersion11, web
 from multidict import MultiMapping
@@ -32,11 +32,15 @@ from raftkv.errors import RaftkvError
 MAX_JOINED_BYTES = 16 << 10
 
 
+class _LargeResponse(NamedTuple):
+    response: web.StreamResponse
+    body_buffers: deque[bytes]
+
+
 class HttpExchange:
     """One request on a connection, from the arrival of its headers until its response is sent."""
 
-    # A socket call is a request that is sent as a WebSocket message. It arrives with its complete ``body``,
-    # and its response can't be streamed.
+    # A request that is sent as a WebSocket message has its complete ``body``, and can't stream its response.
     is_socket_call = False
     body: bytes | None = None
 
@@ -47,22 +51,27 @@ class HttpExchange:
     is_long_running = False
 
     def __init__(
-        self, http: web.BaseRequest, connection: HttpConnection, budget: ByteBudget, audit_record: AuditRecord
+        self,
+        aiohttp_request: web.BaseRequest,
+        connection: HttpConnection,
+        memory_budget: ByteBudget,
+        audit_record: AuditRecord,
     ) -> None:
-        # Use ``http`` to identify the client, and the fields below to read the request. For a socket call,
-        # ``http`` is the WebSocket handshake.
-        self.http = http
-        self.method: str = http.method
-        self.headers: MultiMapping[str] = http.headers
+        # Use this to identify the client, and the fields below to read the request. For a WebSocket message,
+        # this is the WebSocket's handshake.
+        self.http = aiohttp_request
+        self.method: str = aiohttp_request.method
+        self.headers: MultiMapping[str] = aiohttp_request.headers
         self.raw_path = audit_record.path
-        self.raw_query = http.rel_url.raw_query_string
+        self.raw_query = aiohttp_request.rel_url.raw_query_string
 
         # The percent-encoded path for routing. It equals ``raw_path``, except that the dispatcher rewrites
         # the proxy-safe form ``/v1/named/kv/-?name=KEY`` to ``/v1/kv/KEY``.
         self.path = audit_record.path
         self.connection = connection
-        # The request's part of the byte budget, which is the node's limit on memory for clients.
-        self.memory = RequestMemoryTracker(budget, is_forwarded=FORWARDED_HEADER in http.headers)
+        self.memory = RequestMemoryTracker(
+            memory_budget, is_forwarded=FORWARDED_HEADER in aiohttp_request.headers
+        )
 
         # Always collected, but only logged if the audit log is enabled.
         self.audit_record = audit_record
@@ -70,8 +79,8 @@ class HttpExchange:
         # Headers to add to the response, even to an error response.
         self.extra_headers: Headers = {}
 
-        # A response from ``build_large_response`` and its body chunks, held until ``send_response``.
-        self._large_response: tuple[web.StreamResponse, deque[bytes]] | None = None
+        # Held from ``build_large_response`` until ``send_response``.
+        self._large_response: _LargeResponse | None = None
 
     # -- the request ---------------------------------------------------------------------------------------
 
@@ -99,30 +108,27 @@ class HttpExchange:
 
     def send_100_continue_if_expected(self) -> None:
         """Send ``100 Continue`` if the client is waiting for it. Raises ``ConnectionError``."""
-        http = self.http
-        if http.headers.get("Expect", "").lower() == "100-continue" and http.version >= HttpVersion11:
+        request = self.http
+        if request.headers.get("Expect", "").lower() == "100-continue" and request.version >= HttpVersion11:
             self.connection.require_open_transport().write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
     # -- the response --------------------------------------------------------------------------------------
 
     def build_large_response(self, headers: Headers, chunks: list[bytes]) -> AnyResponse:
-        """Return a response for a body that is too large to join. ``send_response`` writes the chunks."""
+        """Return a response whose body ``send_response`` writes buffer by buffer, to avoid copying it."""
         response = web.StreamResponse(headers=headers)
         response.content_length = sum(map(len, chunks))
-        self._large_response = response, deque(chunks)
+        self._large_response = _LargeResponse(response, deque(chunks))
         return response
 
     async def send_headers(self, response: web.StreamResponse) -> None:
-        """Send the headers.
-
-        If the client's ``Prefer`` header asks for it, all ``Raftkv-`` headers are *packed* into one,
-        ``Raftkv-Packed``.
+        """Send the headers. If the client prefers, combine all ``Raftkv-`` headers into ``Raftkv-Packed``.
 
         Raises ``ConnectionError`` if the client is gone, and ``ValueError`` if a header has a control
         character.
         """
         headers = response.headers
-        http = self.http
+        request = self.http
         headers.extend(self.extra_headers)
 
         # Without this header, a cache may reuse a response, even a 404, without revalidating it (RFC 9111).
@@ -130,15 +136,15 @@ class HttpExchange:
 
         # Don't pack the headers of a 304 into ``Raftkv-Packed``. A cache would copy that header to its stored
         # response, which it also serves to clients that can't unpack it.
-        may_pack = PREFER_HEADER in http.headers and response.status != HTTPStatus.NOT_MODIFIED
-        if may_pack and prefers_packed_headers(http.headers.getall(PREFER_HEADER)):
+        may_pack = PREFER_HEADER in request.headers and response.status != HTTPStatus.NOT_MODIFIED
+        if may_pack and prefers_packed_headers(request.headers.getall(PREFER_HEADER)):
             if self.connection.accepts_websockets:
                 # Tell the client that it may send its requests over a WebSocket.
                 headers[SOCKET_OFFER_HEADER] = "true"
-            packed = pack_headers(headers.items(), http.method)
+            packed = pack_headers(headers.items(), request.method)
             headers.clear()
             headers.extend(packed)
-        await response.prepare(http)
+        await response.prepare(request)
 
     async def send_response(self, response: web.StreamResponse) -> None:
         """Send ``response``, or finish it if it has already started.
@@ -151,26 +157,24 @@ class HttpExchange:
             self.memory.resize_reservation(response.content_length or 0)
         if not response.prepared:
             await self.send_headers(response)
-        if large_response is not None:
-            built_response, chunks = large_response
-            # Another response, such as an error, may have replaced the one that the chunks belong to.
-            if built_response is response and self.http.method != "HEAD":
-                await self._write_large_body(built_response, chunks)
+        # Another response, such as an error, may have replaced the large one.
+        if large_response is not None and large_response.response is response and self.http.method != "HEAD":
+            await self._write_large_body(response, large_response.body_buffers)
         await response.write_eof()
 
-    async def _write_large_body(self, response: web.StreamResponse, chunks: deque[bytes]) -> None:
-        """Write a large body. Unsent chunks count towards the byte budget, like any unread response."""
+    async def _write_large_body(self, response: web.StreamResponse, buffers: deque[bytes]) -> None:
+        """Write ``buffers``, and charge those that are still unsent to the node's memory budget."""
         connection = self.connection
         slicer = TimeSlicer()
         connection.queued_bytes = response.content_length or 0
         try:
-            while chunks:
+            while buffers:
                 connection.update_unread_bytes()
                 await slicer.maybe_yield()
-                connection.queued_bytes -= len(chunks[0])
-                await response.write(chunks.popleft())
+                connection.queued_bytes -= len(buffers[0])
+                await response.write(buffers.popleft())
         finally:
-            chunks.clear()
+            buffers.clear()
             connection.queued_bytes = 0
             connection.update_unread_bytes()
 
@@ -188,7 +192,7 @@ class HttpExchange:
         calls send with ``is_continuation``. Raises ``ConnectionError``.
 
         Large chunks are written directly to the transport, because aiohttp would copy them for each client.
-        Thousands of clients may share an event, and one revision can be gigabytes in size (decision 1).
+        Thousands of watchers may share gigabytes of events (docs/decisions/01-http-server.md).
         """
         size_bytes = sum(map(len, buffers))
         is_partial_chunk = remaining_bytes > 0 or is_continuation
@@ -205,8 +209,13 @@ class HttpExchange:
         await self.connection.wait_until_writable()
 
 
-def is_websocket_handshake(http: web.BaseRequest, socket: web.WebSocketResponse) -> bool:
-    """Return whether the request is a valid WebSocket handshake for ``socket``."""
+def is_websocket_handshake(request: web.BaseRequest, websocket: web.WebSocketResponse) -> bool:
+    """Return whether ``request`` is a valid handshake for ``websocket``."""
     # aiohttp assumes that the key is ASCII, so check that first.
-    has_valid_key = http.headers.get("Sec-WebSocket-Key", "").isascii()
-    return http.method == "GET" and not http.body_exists and has_valid_key and socket.can_prepare(http).ok
+    has_valid_key = request.headers.get("Sec-WebSocket-Key", "").isascii()
+    return (
+        request.method == "GET"
+        and not request.body_exists
+        and has_valid_key
+        and websocket.can_prepare(request).ok
+    )

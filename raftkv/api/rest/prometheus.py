@@ -47,10 +47,10 @@ class TargetGroup(ApiDocument):
 
 
 class _TargetListing(NamedTuple):
-    """The target groups that one Raft cluster of the store contributes."""
+    """The targets from one Raft group of a sharded store, or from the whole store if it isn't sharded."""
 
     target_groups: list[TargetGroup]
-    # Set only for the local cluster.
+    # Set only for this node's Raft group.
     revision: int = 0
 
 
@@ -89,9 +89,8 @@ async def list_targets(request: Request) -> AnyResponse:
     entries = request.database.locks.get_entries(LockId(SERVICE, request[SERVICE_NAME]))
     rows = [(entry.key, entry.value) for entry in entries]
     revision = request.database.revision
-    return await _respond_with_targets(
-        request, await _build_target_groups(request, rows, entries.size_bytes), revision
-    )
+    target_groups = await _build_target_groups(request, rows, entries.size_bytes)
+    return await _respond_with_targets(request, target_groups, revision)
 
 
 async def _build_target_groups(
@@ -114,8 +113,8 @@ def _build_target_group(key: bytes, value: bytes) -> TargetGroup:
     # A target is HOST:PORT, but an instance may have registered a URL.
     url_match = _URL_HOST_PATTERN.match(instance.address)
     return TargetGroup(
-        [url_match[1] if url_match else instance.address],
-        {_LABEL_PREFIX + name: labels[name] for name in labels},
+        targets=[url_match[1] if url_match else instance.address],
+        labels={_LABEL_PREFIX + name: text for name, text in labels.items()},
     )
 
 

@@ -193,9 +193,8 @@ def add_keys_to_increment_error(error: RaftkvError, operation: AnyOperation) -> 
         keys = list(dict.fromkeys(_iter_incremented_keys(operation)))
         quoted_keys = [repr(key.decode("utf-8", "backslashreplace")) for key in keys[:_MAX_KEYS_IN_ERROR]]
         ellipsis = ", ..." if len(keys) > _MAX_KEYS_IN_ERROR else ""
-        error.detail += (
-            f" ({'key' if len(keys) == 1 else 'one of the keys'} {', '.join(quoted_keys)}{ellipsis})"
-        )
+        label = "key" if len(keys) == 1 else "one of the keys"
+        error.detail += f" ({label} {', '.join(quoted_keys)}{ellipsis})"
 
 
 def _iter_incremented_keys(operation: AnyOperation) -> Iterator[bytes]:

@@ -85,13 +85,13 @@ async def _try_gather(
     # The local part is valid only if this group's shards didn't change during the read.
     if sharding.visibility != visibility_before:
         return None
-    local_serving = visibility_before.serving
+    local_shard_flags = visibility_before.serving
     if request.is_forwarded:
-        request.exchange.extra_headers[SERVED_SHARDS_HEADER] = local_serving.hex()
+        request.exchange.extra_headers[SERVED_SHARDS_HEADER] = local_shard_flags.hex()
         return [local_part]
 
     responses, group_error = await _query_other_groups(request, include_empty_groups=include_empty_groups)
-    if not is_each_shard_served_once([local_serving, *(response.serving for response in responses)]):
+    if not is_each_shard_served_once([local_shard_flags, *(response.serving for response in responses)]):
         # A group's failure only matters if the other groups don't cover its shards.
         if group_error is not None:
             raise group_error
@@ -104,13 +104,13 @@ async def _try_gather(
     return [local_part, *(parse_remote(response.document) for response in responses)]
 
 
-def is_each_shard_served_once(serving_by_group: Sequence[Sequence[int]]) -> bool:
+def is_each_shard_served_once(shard_flags_by_group: Sequence[Sequence[int]]) -> bool:
     """Return whether exactly one group serves each shard.
 
     Each group reports one byte per shard, which is 1 if it serves that shard. With three shards, [1, 0, 0]
     and [0, 1, 1] would pass. [1, 0, 0] and [0, 0, 1] would not, because the second shard is missing.
     """
-    group_counts = [sum(shard_flags) for shard_flags in zip(*serving_by_group, strict=True)]
+    group_counts = [sum(shard_flags) for shard_flags in zip(*shard_flags_by_group, strict=True)]
     return len(group_counts) == SHARDS and set(group_counts) == {1}
 
 

@@ -277,7 +277,7 @@ async def grant_permission(call: EtcdCall, request: Message) -> Fields:
         *parse_key_range(requested.key or b"\0", requested.range_end),
     )
 
-    def with_permission(role: Role | None) -> list[Permission]:
+    def with_permission(role: Role) -> list[Permission]:
         return sorted(
             [*_permissions_except_range(role, requested), new_permission],
             key=lambda permission: permission.start,
@@ -288,22 +288,22 @@ async def grant_permission(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method(f"{_AUTH_SERVICE}.RoleRevokePermission", "auth/role/revoke")
 async def revoke_permission(call: EtcdCall, request: Message) -> Fields:
-    def without_permission(role: Role | None) -> list[Permission]:
+    def without_permission(role: Role) -> list[Permission]:
         remaining = _permissions_except_range(role, request)
-        if len(remaining) == len(_require_role(role).permissions):
+        if len(remaining) == len(role.permissions):
             raise failed_precondition_error("permission is not granted to the role")
         return remaining
 
     return await _change_role(call, request.role, without_permission)
 
 
-async def _change_role(
-    call: EtcdCall, name: str, update: Callable[[Role | None], list[Permission]]
-) -> Fields:
+async def _change_role(call: EtcdCall, name: str, update: Callable[[Role], list[Permission]]) -> Fields:
     accounts = call.database.accounts
     if not is_valid_name(name):
         raise failed_precondition_error("role name not found")
-    await accounts.update_role(name, update, deadline=call.deadline_from_now)
+    await accounts.update_role(
+        name, lambda role: update(_require_role(role)), deadline=call.deadline_from_now
+    )
     return {"header": call.make_header()}
 
 
@@ -313,12 +313,12 @@ def _require_role(role: Role | None) -> Role:
     return role
 
 
-def _permissions_except_range(role: Role | None, message: Message) -> list[Permission]:
+def _permissions_except_range(role: Role, message: Message) -> list[Permission]:
     """Return the role's permissions, except non-admin permissions for exactly the range in ``message``."""
     key_range = parse_key_range(message.key or b"\0", message.range_end)
     return [
         permission
-        for permission in _require_role(role).permissions
+        for permission in role.permissions
         if (permission.start, permission.end) != key_range or Action.ADMIN in permission.actions
     ]
 

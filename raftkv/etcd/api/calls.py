@@ -8,18 +8,9 @@ The same handler serves both JSON and gRPC. It is registered with a decorator::
 A client-streaming handler gets no ``request`` argument, and calls ``receive`` instead. A server-streaming
 handler calls ``send``, and returns None.
 
-The *byte budget* limits the memory of all requests and responses on the node (``--max-buffer-bytes``). A
-call's ``memory`` tracks its share. For example, a read of 2 MiB goes through these stages:
-
-- The handler *reserves* an estimate. If that much isn't free, ``MemoryUnavailableError`` is raised, and the
-  server retries the handler later.
-- The handler *charges* the memory that the response really uses (``charge_response_memory``).
-- The response is encoded in *chunks*, say 8 of 256 KiB, so that other calls can run in between.
-- The chunks are written in 4 *parts* of 512 KiB. After each part, the call waits for the client to read it.
-- The server releases the call's memory.
-
-A client that stops reading normally times out. A long-running stream can be *paused* instead, and then waits
-indefinitely: see ``EtcdCall.pause_if_memory_allows``.
+All requests and responses on a node share one memory budget (``--max-buffer-bytes``). A handler first
+reserves an estimate from ``call.memory``, and later charges what its response really uses. If the reservation
+raises ``MemoryUnavailableError``, the server retries the handler later.
 """
 
 from __future__ import annotations
@@ -63,24 +54,22 @@ Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Fields | None]])
 # As in etcd, transports accept this much more than ``--max-request-bytes``, so that a slightly oversized
 # request gets the clearer error from ``check_write_request_size``.
 _REQUEST_SIZE_MARGIN_BYTES = 512 << 10
-
 # Maximum size of one request message on a stream, excluding its ``key`` and ``range_end``.
 _MAX_STREAM_FIELDS_BYTES = 4 << 10
-# Memory overhead of a queued request, in addition to its own bytes.
-_MESSAGE_OVERHEAD_BYTES = 64
-# When memory runs out, a client that has unread responses may be denied responses above this size.
-_SLOW_READER_RESPONSE_BYTES = 4 << 10
-
-# A large message is sent in parts of about this size, waiting for the client to read each part.
-PART_BYTES = 512 << 10
-
-# A large message keeps its encoded chunks in memory until it has reached an eighth of the byte budget.
-_CHUNK_BUDGET_DIVISOR = 8
-
 # Maximum total size of one stream's queued requests.
 _MAX_QUEUED_REQUEST_BYTES = 8 << 20
+# Memory overhead of a queued request, in addition to its own bytes.
+_MESSAGE_OVERHEAD_BYTES = 64
+
+# When memory runs out, a client that has unread responses may be denied responses above this size.
+_SLOW_READER_RESPONSE_BYTES = 4 << 10
+# A large message is written in parts of about this size, waiting for the client to read each part.
+PART_BYTES = 512 << 10
 # How much of a stream's output a transport buffers before the handler has to wait.
 OUTPUT_BUFFER_BYTES = 64 << 10
+# A large message keeps its encoded chunks in memory until it has reached an eighth of the memory budget.
+_CHUNK_BUDGET_DIVISOR = 8
+
 # As in etcd, a node counts as leaderless after this long without a leader.
 _LEADERLESS_AFTER_MS = 3_000
 # As in etcd, a call's timeout is the request timeout plus this grace period for an election: 7 s by default.
@@ -89,16 +78,7 @@ _ELECTION_GRACE_S = 2.0
 
 @dataclass(slots=True)
 class RpcMethod:
-    """A method of etcd's API, with the flags that control how the server runs it.
-
-    - ``is_read``: the method changes nothing.
-    - ``allows_anonymous``: it needs no credentials.
-    - ``reports_status``: it reports the state of the node or its cluster, even without a quorum.
-    - ``is_long_running``: it may run indefinitely. Its handler must not raise ``MemoryUnavailableError``.
-    - ``is_probe``: it is a gRPC health check, which doesn't use the store, and isn't audited.
-    - ``has_large_request``: it is long-running, but its request may be large, so the handler calls
-      ``release_request_memory`` before it starts to wait.
-    """
+    """A method of etcd's API, with the flags that control how the server runs it."""
 
     grpc_path: str
     handler: Callable[..., Awaitable[Fields | None]]
@@ -108,11 +88,15 @@ class RpcMethod:
     server_streaming: bool
     is_read: bool = False
     allows_anonymous: bool = False
+    # Reports the state of the node or its cluster, even without a quorum.
     reports_status: bool = False
+    # May run indefinitely. The handler must not raise ``MemoryUnavailableError``.
     is_long_running: bool = False
+    # A gRPC health check, which doesn't use the store, and isn't audited.
     is_probe: bool = False
+    # For long-running methods only. The handler must call ``release_request_memory`` before it waits.
     has_large_request: bool = False
-    # Whether the requests are limited to ``max_stream_message_bytes``, and so exempt from the byte budget.
+    # Such requests are limited to ``max_stream_message_bytes`` instead.
     has_small_requests: bool = field(init=False)
     # The call type, named as in Go's gRPC metrics.
     grpc_type: str = field(init=False)
@@ -242,7 +226,7 @@ class EtcdCall:
     started_at_s = 0.0
     # When the credentials were checked (``perf_counter``); 0 if the call needs none.
     admitted_at_s = 0.0
-    # A completed read barrier that was requested after the call arrived. See ``read_batcher``.
+    # Set by ``read_batcher`` once it has awaited a linearizable read's barrier on behalf of this call.
     shared_read_barrier: asyncio.Future[None] | None = None
     # The database with the permissions of the call's user. Unset until the user is known.
     database: Database
@@ -255,12 +239,17 @@ class EtcdCall:
     writing_since_s = inf
     # The size of the changes or values that the handler holds until they are sent.
     unsent_bytes = 0
-    # This stream's share of the memory for paused streams; 0 unless the stream is paused.
+
+    # -- A stream whose client has stopped reading: see ``pause_if_memory_allows`` --
+
+    # The memory that the stream holds while it is paused; otherwise 0.
     paused_bytes = 0
     # Whether the stream has ever been paused. A watch then keeps its messages small.
     was_paused = False
-    # The reserved memory that the stream released when it was paused. It is reacquired on resuming.
     _bytes_to_reserve_on_resume = 0
+
+    # -- Created on demand --
+
     _peeked_request: Message | None = None
     _row_memory_tracker: RowMemoryTracker | None = None
     _waiter: asyncio.Future[None] | None = None
@@ -300,7 +289,8 @@ class EtcdCall:
         database = self.context.database
         is_anonymous = self.database.session is None
         lacks_credentials = is_anonymous and database.accounts.auth_required
-        return lacks_credentials or database.sharding.shards is not None
+        is_sharded = database.sharding.shards is not None
+        return lacks_credentials or is_sharded
 
     def record_audit_and_stats(self, error: GrpcError | None = None) -> None:
         """Record the call in the audit log, if enabled, and in ``RequestStats``, if sampled. Skip probes.
@@ -465,9 +455,8 @@ class EtcdCall:
         try:
             return self.codec.decode(self.method.request_type, data)
         except ValueError as error:
-            raise GrpcError(
-                StatusCode.UNKNOWN if is_stream else StatusCode.INVALID_ARGUMENT, str(error)
-            ) from None
+            code = StatusCode.UNKNOWN if is_stream else StatusCode.INVALID_ARGUMENT
+            raise GrpcError(code, str(error)) from None
 
     def decompress(self, request: bytes) -> bytes:
         """Decompress a request. The result may be at most ``max_message_bytes`` long.
@@ -482,7 +471,7 @@ class EtcdCall:
             raise invalid_argument_error("request is too large")
 
     def release_request_memory(self) -> None:
-        """Return the request's memory to the byte budget. Call this once nothing refers to the request."""
+        """Return the request's memory to the budget. Call this once nothing refers to the request."""
         raise NotImplementedError
 
     def admit_within_rate_limit(self, max_count: int) -> int:
@@ -523,7 +512,7 @@ class EtcdCall:
     # -- memory for responses ------------------------------------------------------------------------------
 
     def charge_response_memory(self, item_count: int, size_bytes: int) -> None:
-        """Charge additional keys and bytes of the next response to the byte budget."""
+        """Charge additional keys and bytes of the next response to the memory budget."""
         self.memory.adjust_response_bytes(size_bytes + item_count * ITEM_OVERHEAD_BYTES)
 
     def charge_response_memory_or_fail(self, item_count: int, size_bytes: int) -> None:
@@ -541,7 +530,7 @@ class EtcdCall:
             self.context.budget.raise_if_exhausted()
 
     def get_row_memory_tracker(self) -> RowMemoryTracker:
-        """Return the memory tracker for the keys and values that this call reads. It is created lazily."""
+        """Return the memory tracker for the keys and values that this call reads."""
         if self._row_memory_tracker is None:
             self._row_memory_tracker = RowMemoryTracker(
                 self.memory.reserve, self.charge_response_memory_or_fail, self.abort
@@ -587,12 +576,11 @@ class EtcdCall:
         return self.memory.response_bytes > MAX_UNRESERVED_BYTES
 
     async def encode_response(self, response: Fields) -> list[Chunk]:
-        """Encode a small response as one chunk, and a large one as many, yielding between them."""
+        """Encode a small response as one chunk, and a large one as many, letting other calls run between."""
         if self.memory.response_bytes <= MAX_UNRESERVED_BYTES:
             return [self.codec.encode(self.method.response_type, response)]
         chunks = self.codec.encode_chunks(self.method.response_type, response, self.encode_or_defer_chunk)
-        # Drop the empty chunks that a codec may yield.
-        return list(filter(None, await TimeSlicer().collect(chunks)))
+        return [chunk for chunk in await TimeSlicer().collect(chunks) if chunk]
 
     def encode_or_defer_chunk(self, encode: Callable[[], bytes]) -> Chunk:
         """Encode one chunk of a message, and keep the bytes if the response is small or memory is plentiful.
@@ -618,12 +606,12 @@ class EtcdCall:
         await self.send_encoded(await self.encode_response(response))
 
     async def send_encoded(self, chunks: Sequence[Chunk]) -> None:
-        """Write an encoded message, and then return its memory to the byte budget."""
+        """Write an encoded message, and then return its memory to the budget."""
         await self.write_message(chunks)
         self.memory.adjust_response_bytes(-self.memory.response_bytes)
 
     async def write_message(self, chunks: Sequence[Chunk]) -> None:
-        """Write one encoded message, with backpressure. Raises ConnectionError if the client is gone."""
+        """Write a message, about ``PART_BYTES`` at a time. Raises ConnectionError if the client is gone."""
         remaining_bytes = sum(map(len, chunks))
         slicer = TimeSlicer()
         part: list[bytes] = []
@@ -661,7 +649,7 @@ class EtcdCall:
         return self.paused_bytes > 0
 
     def pause_if_memory_allows(self) -> None:
-        """Let the blocked write wait indefinitely, if the stream fits in the memory for paused streams.
+        """Exempt a blocked write from its timeout, if all paused streams fit in ``max_paused_stream_bytes``.
 
         A paused stream releases its reserved memory, so that it doesn't delay large reads.
 

@@ -2,10 +2,6 @@
 
 Each message of a stream is sent as one line in exactly one HTTP chunk, or as one WebSocket message. Clients
 rely on this framing.
-
-A call sets two flags on its connection, which select the timeouts in ``connection_limits.py``: ``is_watcher``
-marks a long-running stream, and ``has_pausable_streams`` keeps the connection open even if the client stops
-reading.
 """
 
 from __future__ import annotations
@@ -53,9 +49,9 @@ class JsonGateway:
         self._origin_check = port_context.origin_check
 
     async def handle(self, exchange: HttpExchange) -> web.StreamResponse:
-        """Respond to ``exchange``, which holds aiohttp's request, its connection and its audit record."""
+        """Check the request's origin, and route it to its endpoint."""
         http_request = exchange.http
-        path = exchange.http.rel_url.raw_path
+        path = http_request.rel_url.raw_path
         try:
             self._origin_check.check(http_request)
             if http_request.method == "POST":
@@ -64,6 +60,7 @@ class JsonGateway:
             grpc_error = to_grpc_error(error)
             exchange.error = grpc_error
             return _make_error_response(grpc_error)
+
         if http_request.method == "OPTIONS":
             return self._origin_check.handle_preflight(http_request.headers).to_aiohttp()
         if path in ("/version", "/health"):
@@ -77,10 +74,11 @@ class JsonGateway:
         if "//" in path or path.count("/") == 1:
             canonical_path = re.sub("/+", "/", path) if "//" in path else f"{path}/"
             return web.Response(headers={"Location": canonical_path}, status=301)
-        if (method := JSON_METHODS.get(path)) is None:
+
+        if (rpc_method := JSON_METHODS.get(path)) is None:
             return _make_status_text_response(404)
         is_websocket = (
-            method.server_streaming and http_request.headers.get("Upgrade", "").lower() == "websocket"
+            rpc_method.server_streaming and http_request.headers.get("Upgrade", "").lower() == "websocket"
         )
         if http_request.method != ("GET" if is_websocket else "POST"):
             return _make_status_text_response(405, Allow="POST")
@@ -88,7 +86,7 @@ class JsonGateway:
         # The call writes its own audit record.
         exchange.audit_record.skip_audit_log = True
         call_class = _WebSocketCall if is_websocket else _HttpCall
-        return await call_class(self.server, method, exchange).serve()
+        return await call_class(self.server, rpc_method, exchange).serve()
 
     async def _handle_health(self, http_request: web.BaseRequest) -> web.Response:
         unhealthy_reason = ""
@@ -101,6 +99,7 @@ class JsonGateway:
             unhealthy_reason = "RAFT MEMBER BEHIND"
         except RaftkvError:
             unhealthy_reason = "RAFT NO LEADER"
+        # An alarm takes precedence over the reasons above.
         for _member_id, alarm_type in context.database.etcd.alarms:
             if ALARM_NAMES[alarm_type] not in http_request.query.getall("exclude", ()):
                 unhealthy_reason = f"ALARM {ALARM_NAMES[alarm_type]}"
@@ -113,11 +112,7 @@ class JsonGateway:
 
 
 class _HttpCall(EtcdCall):
-    """An etcd call whose messages are JSON documents in the body of an HTTP request and its response.
-
-    This class passes requests to ``EtcdCall`` with ``feed_request`` and ``feed_eof``, after which the call
-    ``is_half_closed``. Responses come back through ``write_part`` and ``finish``.
-    """
+    """An etcd call whose messages are JSON documents in the body of an HTTP request and its response."""
 
     codec = JsonCodec()
     # Closes the ``{"result":`` wrapper around each message of a stream.
@@ -132,11 +127,12 @@ class _HttpCall(EtcdCall):
         self._server = server
         self._exchange = exchange
         self._http_request = http_request
-        # None until ``write_part`` starts streaming. A call that never streams responds with
-        # ``_buffered_body``.
+        # A response is either streamed by ``write_part``, or buffered by ``finish``.
         self._streamed_response: web.StreamResponse | None = None
         self._buffered_body: list[bytes] = []
         self._error: GrpcError | None = None
+        # Only growth of the request buffer beyond this size is charged to ``--max-buffer-bytes``.
+        self._accounted_buffer_bytes = _READ_BYTES
 
     async def serve(self) -> web.StreamResponse:
         """Run the call, and return its HTTP response."""
@@ -172,8 +168,7 @@ class _HttpCall(EtcdCall):
         call_task = asyncio.current_task()
         connection.has_pausable_streams = self.method.is_long_running
         if self.method.is_long_running or self.method.server_streaming:
-            # Cancel the call when the client disconnects or the node shuts down. If ``is_abandoned`` is set,
-            # that has already happened.
+            # Cancel the call when the client disconnects or the node shuts down, or now if it already has.
             connection.tasks_to_cancel_on_disconnect.add(call_task)
             if connection.is_abandoned:
                 self.abort(GrpcError(StatusCode.CANCELED, "context canceled"))
@@ -205,35 +200,42 @@ class _HttpCall(EtcdCall):
             self.abort(RaftkvError("internal error; the node's log has the details", outcome=Outcome.UNKNOWN))
 
     async def _read_requests(self) -> None:
-        """Read the body and queue its requests: each JSON object of a stream, or else the whole body."""
-        http_request = self._http_request
-        # Without a stream, nothing is split, and the splitter's buffer just collects the body.
-        splitter = JsonStreamSplitter()
-        is_stream = self.method.client_streaming
+        """Queue the requests in the HTTP body: one, or a stream of JSON objects."""
         self._exchange.send_100_continue_if_expected()
-        # Only buffer growth beyond this size counts against the node's memory limit (``--max-buffer-bytes``).
-        accounted_bytes = _READ_BYTES
-        while chunk := await (
-            http_request.content.read(_READ_BYTES) if is_stream else http_request.content.readany()
-        ):
-            if http_request.content.is_eof():
+        if self.method.client_streaming:
+            await self._read_request_stream()
+            return
+        content = self._http_request.content
+        body = bytearray()
+        while chunk := await content.readany():
+            if content.is_eof():
                 # Reading the body makes aiohttp resume the transport, even if the connection had paused it.
                 self.connection.reapply_read_pause()
-            if is_stream:
-                for request in splitter.feed(chunk):
-                    self.feed_request(request)
-                await asyncio.sleep(0)
-            else:
-                splitter.buffer += chunk
-            if len(splitter.buffer) > _JSON_SIZE_FACTOR * self.max_message_bytes:
-                body_bytes = http_request.content_length or len(splitter.buffer)
-                base64_decoded_bytes = body_bytes * 3 // 4
-                raise message_too_large_error(base64_decoded_bytes, self.max_message_bytes)
-            if len(splitter.buffer) > accounted_bytes and not self.method.has_small_requests:
-                self._exchange.memory.charge_to_user(len(splitter.buffer) - accounted_bytes)
-                accounted_bytes = len(splitter.buffer)
-        if splitter.buffer.strip() or not is_stream:
+            body += chunk
+            self._enforce_buffer_limits(len(body))
+        self.feed_request(bytes(body))
+
+    async def _read_request_stream(self) -> None:
+        content = self._http_request.content
+        splitter = JsonStreamSplitter()
+        while chunk := await content.read(_READ_BYTES):
+            if content.is_eof():
+                self.connection.reapply_read_pause()
+            for request in splitter.feed(chunk):
+                self.feed_request(request)
+            await asyncio.sleep(0)
+            self._enforce_buffer_limits(len(splitter.buffer))
+        if splitter.buffer.strip():
             self.feed_request(bytes(splitter.buffer))
+
+    def _enforce_buffer_limits(self, buffer_bytes: int) -> None:
+        if buffer_bytes > _JSON_SIZE_FACTOR * self.max_message_bytes:
+            body_bytes = self._http_request.content_length or buffer_bytes
+            base64_decoded_bytes = body_bytes * 3 // 4
+            raise message_too_large_error(base64_decoded_bytes, self.max_message_bytes)
+        if buffer_bytes > self._accounted_buffer_bytes and not self.method.has_small_requests:
+            self._exchange.memory.charge_to_user(buffer_bytes - self._accounted_buffer_bytes)
+            self._accounted_buffer_bytes = buffer_bytes
 
     def release_request_memory(self) -> None:
         self._exchange.memory.release_user_charge()

@@ -2,10 +2,8 @@
 
 A connection to the client port is handed over to ``GrpcConnection`` if it starts with the HTTP/2 preface.
 nghttp2 implements all of HTTP/2, and replies to pings however frequent they are. This module adds the gRPC
-framing: a five-byte prefix before each message, and a status after the last message.
-
-The *byte budget* limits the memory of all requests and responses on the node (``--max-buffer-bytes``). A
-call's ``memory`` tracks its share of that budget.
+framing: a five-byte prefix before each message, and a status after the last message. It also charges requests
+and responses to the node's memory budget (``--max-buffer-bytes``).
 
 See https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md and docs/decisions/71-etcds-api.md.
 """
@@ -59,7 +57,7 @@ _MAX_FLUSH_BYTES = 1 << 20
 # The memory that a call is assumed to use. Messages up to this size aren't charged individually.
 _BASE_CALL_BYTES = 4 << 10
 
-# Concurrent calls per connection that are accepted even if the byte budget is exhausted, provided that the
+# Concurrent calls per connection that are accepted even if the memory budget is exhausted, provided that the
 # client has no unread responses.
 _GUARANTEED_CALLS = 8
 _SETTINGS = {
@@ -100,6 +98,7 @@ class GrpcConnection(asyncio.Protocol):
         self.server = server
         self._registry = registry
         self._receive_buffer = bytearray()
+        # Repairs the invalid ``:authority`` header of etcd's Go client 3.4.
         self._authority_rewriter = AuthorityHeaderRewriter()
         self._loop = asyncio.get_running_loop()
         self._last_active_at_s = self._loop.time()
@@ -157,7 +156,7 @@ class GrpcConnection(asyncio.Protocol):
                 break
             self._handle_events()
 
-            # Flush only if necessary. For most requests, there is nothing to send until the response.
+            # Flush only to wake blocked calls, to send pending frames, or to close a finished session.
             if self.blocked_calls or self.http2.want_write or not self.http2.want_read:
                 self.flush_soon()
             if self._receive_buffer and slicer.should_yield:
@@ -311,7 +310,7 @@ class _GzippedRequest(bytes):
 
 
 class _GrpcCall(EtcdCall):
-    """An etcd call on one HTTP/2 stream."""
+    """An etcd call on one HTTP/2 stream. ``EtcdCall`` holds the state that all transports share."""
 
     codec = ProtobufCodec()
     connection: GrpcConnection
@@ -357,14 +356,14 @@ class _GrpcCall(EtcdCall):
             consumed_bytes = end
             # Unless the client streams, its first message is also its last.
             self.is_half_closed = not self.method.client_streaming
-        # Avoid a copy if ``data`` already is ``_partial_message``, and none of it was consumed.
-        if consumed_bytes or self._partial_message is None:
+        is_already_buffered = self._partial_message is not None and consumed_bytes == 0
+        if not is_already_buffered:
             self._partial_message = bytearray(data[consumed_bytes:]) if consumed_bytes < len(data) else None
         if len(data) > _BASE_CALL_BYTES:
             self._charge_request_memory_up_to(len(data))
 
     def _charge_request_memory_up_to(self, size_bytes: int) -> None:
-        """Increase the request's share of the byte budget to ``size_bytes``. May raise ``Overloaded``."""
+        """Increase the request's share of the memory budget to ``size_bytes``. May raise ``Overloaded``."""
         charged_bytes = self.memory.received_bytes
         if size_bytes > max(charged_bytes, _BASE_CALL_BYTES) and not self.method.has_small_requests:
             self.context.budget.raise_if_exhausted()
@@ -437,8 +436,8 @@ class _GrpcCall(EtcdCall):
     async def _wait_for_client_read(self, queued_bytes: int) -> None:
         """Wait until the client has read enough that fewer than ``queued_bytes`` remain on this stream.
 
-        A stalled stream is reset after the stall timeout, or earlier if other calls need its memory. The
-        connection's other streams are unaffected. If the server has paused the stream, it waits indefinitely.
+        Resets only this stream after the stall timeout, or earlier if other calls need its memory. A
+        long-running stream that the server has paused, such as a watch, may wait indefinitely.
         """
         http2 = self.connection.http2
         limits = self.context.limits

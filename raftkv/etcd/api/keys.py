@@ -60,6 +60,7 @@ _WriteSet = tuple[set[bytes], list[KeyRange]]
 MAX_OPERATIONS = 5_000
 # Yield to the event loop before converting a result with at least this many keys.
 _YIELD_THRESHOLD_ITEMS = 100
+_NO_LEASE = 0
 _STALE = Consistency("stale")
 _DEFAULT_SORT = (SortOrder.NONE, SortTarget.KEY)
 
@@ -90,8 +91,8 @@ async def get_range(call: EtcdCall, request: Message) -> Fields:
     kvs: list[Fields] | LazyRepeatedField = []
 
     if (result := call.database.etcd.try_read_single_key(query)) is not None:
-        # Fast path: the result has at most one item.
-        for key, item in result.items:
+        if result.items:
+            [(key, item)] = result.items
             call.memory.reserve(len(item.value))
             call.charge_response_memory_or_fail(item_count=1, size_bytes=len(item.value))
             kvs = [make_key_value(key, item)]
@@ -206,13 +207,14 @@ async def apply_write(call: EtcdCall, operation: EtcdOperation, adds_bytes: int)
         if (
             isinstance(operation, EtcdPut)
             and operation.value is not None
-            and operation.lease == 0
+            and operation.lease == _NO_LEASE
             and not operation.with_previous
         ):
             native_put = Put(operation.key, operation.value)
             return await database.execute(native_put, deadline=call.deadline_from_now)
         result = await database.etcd.write(operation, call.deadline_from_now, adds_bytes)
-        return await _charge_result_memory(call, result)
+        await _charge_result_memory(call, result)
+        return result
     except QuotaExceeded:
         await activate_no_space_alarm(call)
         raise
@@ -222,11 +224,8 @@ def _reserve_result_memory(call: EtcdCall, operation: EtcdOperation) -> None:
     call.memory.reserve(call.database.estimate_result_bytes(EtcdEnvelope(operation)))
 
 
-async def _charge_result_memory(call: EtcdCall, result: Any) -> Any:
-    """Charge the size of a write's result to the node's memory limit, and return the result.
-
-    Reads don't need this, because their results are charged as they are read.
-    """
+async def _charge_result_memory(call: EtcdCall, result: Any) -> None:
+    """Charge the size of a write's result to the node's memory limit. Reads are charged as they run."""
     if type(result) is TxnResult:
         for nested_result in result.results or ():
             await _charge_result_memory(call, nested_result)
@@ -240,7 +239,6 @@ async def _charge_result_memory(call: EtcdCall, result: Any) -> Any:
             call.charge_response_memory(item_count, sum(sizes))
         else:
             call.charge_response_memory(len(items), sum(map(_key_value_size_bytes, items)))
-    return result
 
 
 def _wait_for_consistency(call: EtcdCall, *, is_serializable: bool) -> Awaitable[Any]:
@@ -423,17 +421,17 @@ async def _check_write_conflicts(branch: Sequence[EtcdOperation], slicer: TimeSl
                 write_sets.append((then_puts | else_puts, then_deletes + else_deletes))
             case _:
                 assert_never(operation)
-    if len(write_sets) == 1:
-        return write_sets[0]
-    all_puts = sorted(key for keys, _ in write_sets for key in keys)
-    # Two operations conflict if they put the same key, or if one deletes a key that the other puts.
+    return write_sets[0] if len(write_sets) == 1 else _merge_disjoint_write_sets(write_sets)
+
+
+def _merge_disjoint_write_sets(write_sets: list[_WriteSet]) -> _WriteSet:
+    """Return the union of ``write_sets``. Raise if one puts a key that another puts or deletes."""
+    all_puts = sorted(key for put_keys, _ in write_sets for key in put_keys)
     has_conflict = len(set(all_puts)) < len(all_puts)
     for put_keys, deleted_ranges in write_sets:
         own_puts = sorted(put_keys)
         for start, end in deleted_ranges:
-            put_count = _count_keys_in_range(all_puts, start, end)
-            puts_by_other_operations = put_count - _count_keys_in_range(own_puts, start, end)
-            if puts_by_other_operations > 0:
+            if _count_keys_in_range(all_puts, start, end) > _count_keys_in_range(own_puts, start, end):
                 has_conflict = True
                 break
     if has_conflict:

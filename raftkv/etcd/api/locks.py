@@ -9,8 +9,6 @@ the oldest key holds the lock or leads the election. For example::
 
 The recipes in etcd's client libraries use the same keys, so mutual exclusion also holds between those recipes
 and these services.
-
-``call.database`` checks the caller's permissions. Cleanup uses ``call.context.database``, which doesn't.
 """
 
 from __future__ import annotations
@@ -170,13 +168,6 @@ async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease_id: int, value: b
 
     If ``lease_id`` is 0, a new lease is granted. Otherwise, a retried call keeps its position if its key
     still exists. ``value`` is the candidate's value in an election, or None for a lock.
-
-    A failed or cancelled call tries to leave the queue before it reports the error, because many clients
-    don't retry:
-
-    - If this call granted the lease, it revokes that lease.
-    - If the client supplied the lease, the call deletes its key, unless that key is already first. A first
-      key normally stays, and the call even succeeds during a shutdown. See ``_leave_queue_after_error``.
     """
     head_query = _make_queue_head_query(call, name)
 
@@ -205,48 +196,25 @@ async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease_id: int, value: b
     except NoSuchLease as error:
         raise GrpcError(StatusCode.UNKNOWN, to_grpc_error(error).detail) from None
     except (asyncio.CancelledError, RaftkvError) as error:
-        # Wait for the enqueuing write, and then leave the queue. If either fails, report the original error.
+        # Try to leave the queue, because many clients don't retry. If that fails, report the original error.
         with suppress(RaftkvError):
             enqueue_result = await enqueue_task
-            if has_client_lease:
-                was_already_enqueued = enqueue_result.succeeded
-                written_revision = None if was_already_enqueued else enqueue_result.revision
-                holder_item = await _leave_queue_after_error(call, head_query, key, written_revision, error)
-                if holder_item is not None:
-                    return key, holder_item
-            else:
+            was_already_enqueued = enqueue_result.succeeded
+            unrestricted_database = call.context.database
+            if not has_client_lease:
                 # Revoking the lease deletes the key.
-                await call.context.database.execute(RevokeLease(lease_id), deadline=call.deadline_from_now)
+                await unrestricted_database.execute(RevokeLease(lease_id), deadline=call.deadline_from_now)
+            elif (holder_item := await _leave_queue_unless_first(call, head_query, key)) is not None:
+                if call.context.request_metrics.is_draining:
+                    # Succeed despite the shutdown: an error would hide that the client holds the lock.
+                    _require_read_access(call, head_query)
+                    return key, holder_item
+                if isinstance(error, PermissionDenied) and not was_already_enqueued:
+                    # The user can no longer unlock, so delete the key if this call created it. An older key
+                    # stays, because an earlier call may have acquired the lock with it.
+                    delete = _make_guarded_delete(key, create_revision=enqueue_result.revision)
+                    await unrestricted_database.etcd.write(delete, call.deadline_from_now)
         raise
-
-
-async def _leave_queue_after_error(
-    call: EtcdCall, head_query: EtcdRange, key: bytes, written_revision: int | None, error: BaseException
-) -> Item | None:
-    """Clean up after a failed call with the client's lease. Return an item if the call must succeed anyway.
-
-    - If ``key`` isn't first, it is deleted.
-    - If it is first and the node is shutting down, it stays. Only this case returns its item.
-    - Otherwise it stays too, unless this call created it and ``error`` is ``PermissionDenied``.
-
-    ``written_revision`` is the revision at which this call wrote ``key``, or None if it didn't have to.
-    """
-    holder_item = await _leave_queue_unless_first(call, head_query, key)
-    if holder_item is None:
-        return None
-
-    # The key wasn't deleted, because it holds the lock by now.
-    is_node_shutting_down = call.context.request_metrics.is_draining
-    if is_node_shutting_down:
-        # Report success, because an error would hide from the client that it holds the lock.
-        _require_read_access(call, head_query)
-        return holder_item
-    if isinstance(error, PermissionDenied) and written_revision is not None:
-        # The user has lost the permission to unlock, so delete the key if this call created it. An older key
-        # stays, because an earlier call may have acquired the lock with it.
-        delete = _make_guarded_delete(key, create_revision=written_revision)
-        await call.context.database.etcd.write(delete, call.deadline_from_now)
-    return None
 
 
 def _require_read_access(call: EtcdCall, query: EtcdRange) -> None:
@@ -271,9 +239,9 @@ async def _leave_queue_unless_first(call: EtcdCall, head_query: EtcdRange, key: 
 
     The first key is kept because the client may have acquired the lock through another node.
     """
-    database = call.context.database
-    if (item_before := database.get_local(key)) is not None:
-        # This comparison holds if no key in the queue was created before ``key``.
+    unrestricted_database = call.context.database
+    if (item_before := unrestricted_database.get_local(key)) is not None:
+        # Every key in the queue has a creation revision >= that of ``key``.
         is_first = Compare(
             head_query.start,
             CompareTarget.CREATE_REVISION,
@@ -282,10 +250,10 @@ async def _leave_queue_unless_first(call: EtcdCall, head_query: EtcdRange, key: 
             head_query.end,
         )
         delete = _make_guarded_delete(key, item_before.create_revision)
-        await database.etcd.write(
+        await unrestricted_database.etcd.write(
             EtcdTxn(compares=[is_first], then=[], otherwise=[delete]), call.deadline_from_now
         )
-    item_after = database.get_local(key)
+    item_after = unrestricted_database.get_local(key)
     if item_before and item_after and item_after.create_revision == item_before.create_revision:
         return item_after
     return None
@@ -346,18 +314,19 @@ async def _send_leader_if_changed(
     try:
         while (leader := await _read_first_key_and_item(call, head_query)) is not None:
             key, item = leader
-            current = _LeaderVersion(key, item.mod_revision)
+            leader_version = _LeaderVersion(key, item.mod_revision)
             size_bytes = len(item.value)
-            if current == last_sent:
-                return current
+            if leader_version == last_sent:
+                return leader_version
             if call.memory.try_reserve(size_bytes):
                 # Both the value and the encoded message stay in memory until they are sent.
                 call.unsent_bytes = 2 * size_bytes
                 await call.send(
                     {"header": call.make_header(head_query.revision), "kv": make_key_value(*leader)}
                 )
-                return current
-            # Drop the value while waiting for memory, and read it again afterwards.
+                return leader_version
+            # Drop the value while waiting for memory. The next iteration rereads it, and reuses the
+            # reservation.
             del leader, item
             await call.memory.wait_and_reserve(size_bytes)
         return None

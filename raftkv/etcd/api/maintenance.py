@@ -36,13 +36,13 @@ _NO_QUOTA_BYTES = (1 << 63) - 1
 @rpc_method("etcdserverpb.Maintenance.Status", "maintenance/status", is_read=True, reports_status=True)
 async def get_status(call: EtcdCall, request: Message) -> Fields:
     database = call.database
-    node = call.database.node_interface
+    node = database.node_interface
     status = database.privileged_node.status()
     # Report at least one page of etcd's database format (bbolt), even for an empty store.
     size_bytes = max(bolt.PAGE_BYTES, database.statistics().size_bytes)
     errors = [] if node.leader else ["etcdserver: no leader"]
-    for member, alarm_type in database.etcd.alarms:
-        member_prefix = f"memberID:{member} " if member else ""
+    for member_id, alarm_type in database.etcd.alarms:
+        member_prefix = f"memberID:{member_id} " if member_id else ""
         errors.append(f"{member_prefix}alarm:{ALARM_NAMES[alarm_type]} ")
     return {
         "header": call.make_header(),
@@ -75,24 +75,26 @@ async def defragment(call: EtcdCall, request: Message) -> Fields:
 async def handle_alarm(call: EtcdCall, request: Message) -> Fields:
     """Activate or deactivate an alarm, or list the active alarms. An alarm is a (member ID, type) pair."""
     etcd = call.database.etcd
-    requested_alarm = (request.memberID, request.alarm)
     await call.database.node_interface.read_barrier(call.deadline_from_now)
     if request.action in (_ACTIVATE, _DEACTIVATE):
         etcd.require_admin()
+        alarm = (request.memberID, request.alarm)
         should_activate = request.action == _ACTIVATE
-        alarms = []
-        if request.alarm in ALARM_NAMES and (should_activate or requested_alarm in etcd.alarms):
-            alarms = [requested_alarm]
-            await etcd.set_alarm(*requested_alarm, call.deadline_from_now, is_raised=should_activate)
+        is_known_type = request.alarm in ALARM_NAMES
+        if is_known_type and (should_activate or alarm in etcd.alarms):
+            await etcd.set_alarm(*alarm, call.deadline_from_now, is_raised=should_activate)
+            reported_alarms = [alarm]
+        else:
+            reported_alarms = []
     else:
-        alarms = [
-            (member, alarm_type)
-            for member, alarm_type in etcd.alarms
+        reported_alarms = [
+            (member_id, alarm_type)
+            for member_id, alarm_type in etcd.alarms
             if request.alarm in (_ANY_ALARM_TYPE, alarm_type)
         ]
     return {
         "header": call.make_header(),
-        "alarms": [{"memberID": member, "alarm": alarm_type} for member, alarm_type in alarms],
+        "alarms": [{"memberID": member_id, "alarm": alarm_type} for member_id, alarm_type in reported_alarms],
     }
 
 
@@ -124,7 +126,7 @@ async def activate_no_space_alarm(call: EtcdCall) -> None:
 
 @rpc_method("etcdserverpb.Maintenance.Hash", "maintenance/hash", is_read=True)
 async def hash_store(call: EtcdCall, request: Message) -> Fields:
-    """Return the checksum of the keys.
+    """Return the same checksum as ``HashKV``, but without the revisions.
 
     etcd instead hashes its whole database file, so its result isn't comparable between members.
     """
@@ -159,14 +161,13 @@ async def _build_kv_hash_response(call: EtcdCall, revision: int) -> Fields:
         if revision > snapshot.revision:
             raise FutureRevision("the revision doesn't exist yet")
         revision = revision or snapshot.revision
-        # NB: etcd omits a key's pre-compaction version if the key has changed since, unless the store has no
-        # keys at ``revision``.
+        # Compaction keeps one old version of each key. Like etcd, leave it out of the checksum if the key has
+        # changed since, unless the store is empty at ``revision``.
         omit_replaced = snapshot.compact_revision > 0 and await snapshot.has_keys_at_revision(revision)
+        versions = snapshot.iter_versions(revision, omit_replaced=omit_replaced)
         checksum = google_crc32c.value(snapshot_file.KEY_BUCKET)
-        extend_checksum = google_crc32c.extend
-        for revision_key, value in snapshot_file.encode_key_bucket(
-            snapshot.iter_versions(revision, omit_replaced=omit_replaced)
-        ):
+        extend_checksum = google_crc32c.extend  # looked up once, for speed
+        for revision_key, value in snapshot_file.encode_key_bucket(versions):
             checksum = extend_checksum(checksum, revision_key + value)
             if slicer.should_yield:
                 await slicer.maybe_yield()
@@ -186,7 +187,7 @@ async def stream_snapshot(call: EtcdCall, request: Message) -> None:
         slicer = TimeSlicer()
         # TTLs are rounded up to whole seconds.
         leases = await slicer.collect(
-            (lease_id, (state.ttl_ms + 999) // 1000) for lease_id, state in snapshot.leases
+            (lease_id, (lease.ttl_ms + 999) // 1000) for lease_id, lease in snapshot.leases
         )
         writer = snapshot_file.make_snapshot_writer(
             lambda: snapshot.iter_versions(snapshot.revision), snapshot.compact_revision, leases
@@ -196,14 +197,14 @@ async def stream_snapshot(call: EtcdCall, request: Message) -> None:
             await slicer.maybe_yield()
         remaining_bytes = writer.size_bytes
         digest = sha256()
-        pending = bytearray()
+        buffer = bytearray()
         for page in writer.iter_pages():
             digest.update(page)
-            pending += page
+            buffer += page
             # Send only full blobs, except at the end of the file.
-            while pending and len(pending) >= min(_BLOB_BYTES, remaining_bytes):
-                blob = bytes(pending[:_BLOB_BYTES])
-                del pending[:_BLOB_BYTES]
+            while buffer and len(buffer) >= min(_BLOB_BYTES, remaining_bytes):
+                blob = bytes(buffer[:_BLOB_BYTES])
+                del buffer[:_BLOB_BYTES]
                 remaining_bytes -= len(blob)
                 await call.send(
                     {"remaining_bytes": remaining_bytes, "blob": blob, "version": ETCD_CLUSTER_VERSION}

@@ -1,20 +1,17 @@
 """Handler for etcd's ``Watch`` service, which multiplexes many watches over one stream.
 
-Each ``Change`` of the store is sent as one etcd *event*. A change is (revision, key, old row, new row), where
-a *row* is a key's packed value and metadata, or None if the key doesn't exist. Recent changes are in memory.
-Older ones are read from the *archive*, the node's history on disk, which is *blocked* while reads from it
-time out.
+One task per stream handles the client's requests, pulls each watch's changes from memory or from the on-disk
+history archive, and sends each change as an etcd event.
 
 Invariants:
 
 - Except in ``reject_watches``, the node never closes a stream with status OK, because clients would treat
   that as final and not resume.
-- Many clients never resume at all. A stream therefore survives outages, unless its client sent ``hasleader``.
-  If memory allows, it is paused rather than closed while its client isn't reading.
+- Many clients never resume at all. A stream therefore survives outages, unless its client opted out with
+  etcd's ``hasleader`` header. If memory allows, it is paused rather than closed while its client isn't
+  reading.
 - A progress notification (a message without events) guarantees that all events up to its revision were sent.
 - An event is identical on all nodes. If this node lacks the history, the watch waits for it or fails.
-
-Streams share their encoded events through a cache (``EtcdServerContext.event_cache``).
 """
 
 from __future__ import annotations
@@ -80,8 +77,7 @@ _MAX_COMPACTED_IDS = 100
 
 _POLL_INTERVAL_S = 0.05
 
-# A watch normally waits indefinitely for a blocked archive. A client that sent etcd's ``hasleader`` metadata
-# (``needs_leader``) prefers an error to an outage, so its stream fails after this long.
+# Archive reads that time out are retried indefinitely, or for this long if the client sent ``hasleader``.
 _MAX_ARCHIVE_WAIT_S = 30.0
 _ARCHIVE_RETRY_S = 0.5
 
@@ -129,9 +125,9 @@ class _WatchSubscription:
     # For a watch that starts exactly at ``compact_revision``: that revision's changes, until they are sent.
     # ``database_watch`` only returns later changes.
     initial_changes: Sequence[Change]
-    # Sending an event clears this. Each heartbeat, the periodic tick for progress notifications, sets it.
+    # Whether no event was sent since the last periodic progress notification was due.
     is_idle_since_heartbeat: bool = True
-    # The event loop time since which the watch has been waiting for a blocked archive.
+    # The event loop time since which reads from the archive have been timing out.
     blocked_since_s: float | None = None
     archive_retry_timer: asyncio.TimerHandle | None = None
 
@@ -241,25 +237,12 @@ class _WatchStream:
             await call.send(_make_rejection_response(call, reason))
             return
         key_range = parse_key_range(key, request.range_end)
-        start_revision = request.start_revision
         # Tell ``record_audit_and_stats`` which keys are being watched.
         call.operation = EtcdRange(*key_range)
         compact_revision = database.etcd.client_compact_revision
         try:
             database.check_watch_limit(call.context.limits.max_watches)
-            initial_changes = None
-            if start_revision > 0 and start_revision == compact_revision:
-                # etcd lets a watch start at the compacted revision, whose changes are stored separately.
-                initial_changes = database.etcd.get_changes_at_compact_revision(*key_range)
-
-            # etcd's ``start_revision`` is inclusive, but ``database.watch`` starts *after* a revision.
-            if start_revision == 0:
-                after_revision = None  # From now on.
-            elif initial_changes is None:
-                after_revision = max(0, start_revision - 1)
-            else:
-                after_revision = start_revision
-            database_watch = database.watch(*key_range, after_revision)
+            database_watch, initial_changes = self._open_database_watch(*key_range, request.start_revision)
         except (PermissionDenied, Unauthenticated, TooManyRequests, UserLimitExceeded) as error:
             call.record_audit_and_stats(to_grpc_error(error))
             await call.send(_make_rejection_response(call, to_grpc_error(error).grpc_go_message))
@@ -275,13 +258,26 @@ class _WatchStream:
             wants_progress=request.progress_notify,
             allows_fragments=request.fragment,
             compact_revision=compact_revision,
-            initial_changes=initial_changes or (),
+            initial_changes=initial_changes,
         )
         self._subscriptions[subscription.id] = subscription
         database_watch.set_wake_callback(partial(self._wake_watch, subscription.id))
         await call.send({"header": call.make_header(), "watch_id": subscription.id, "created": True})
         if initial_changes:
             await self._deliver_next_changes(subscription)
+
+    def _open_database_watch(
+        self, start: bytes, end: bytes | None, start_revision: int
+    ) -> tuple[Watch, Sequence[Change]]:
+        """Return a watch from ``start_revision`` on (0 means from now), and any changes to send first."""
+        database = self._call.database
+        if start_revision > 0 and start_revision == database.etcd.client_compact_revision:
+            # etcd lets a watch start at the compacted revision, whose changes are stored separately.
+            initial_changes = database.etcd.get_changes_at_compact_revision(start, end)
+            if initial_changes is not None:
+                return database.watch(start, end, start_revision), initial_changes
+        after_revision = None if start_revision == 0 else max(0, start_revision - 1)
+        return database.watch(start, end, after_revision), ()
 
     def _find_rejection_reason(self, request: Message, key: bytes) -> str | None:
         """Return why a request to create a watch is invalid, or None if it is valid."""
@@ -350,8 +346,8 @@ class _WatchStream:
         try:
             changes, has_more = database_watch.pull_changes(until_revision)
 
-            # Pull more to fill the message. A stream that was ever paused keeps its messages small instead,
-            # so that it holds little memory if it is paused again.
+            # Pull more to fill the message, unless the stream was ever paused for a slow client. Small
+            # messages hold less memory during the next pause.
             max_extra_pulls = 0 if call.was_paused else _MAX_EXTRA_PULLS
             for _ in range(max_extra_pulls):
                 if not has_more or len(changes) >= _MAX_MESSAGE_REVISIONS:
@@ -406,11 +402,7 @@ class _WatchStream:
         await self._cancel_watch(subscription, header, compact_revision=restart_revision)
 
     def _handle_archive_timeout(self, subscription: _WatchSubscription, error: TimedOut) -> None:
-        """Schedule another archive read for this watch, without blocking the stream's other watches.
-
-        Raises ``GrpcError`` to terminate the stream if its call has ``needs_leader``, and the watch has been
-        blocked for ``_MAX_ARCHIVE_WAIT_S``.
-        """
+        """Schedule another archive read for this watch, or raise ``GrpcError`` to end the whole stream."""
         loop = asyncio.get_running_loop()
         if subscription.blocked_since_s is None:
             subscription.blocked_since_s = loop.time()
@@ -423,12 +415,11 @@ class _WatchStream:
         )
 
     async def _wait_for_cpu_and_memory(self, changes: Sequence[Change], *, with_previous: bool) -> None:
-        """Set the call's ``unsent_bytes``, and wait until the node can afford to send ``changes``."""
+        """Record the estimated size of ``changes``, and wait for the CPU time and memory to send them."""
         call = self._call
         context = call.context
 
-        # Estimate the size from the first changes. That suffices for the three thresholds below, because
-        # ``max_sample_count`` changes always exceed them.
+        # Measure only as many changes as it takes to exceed the largest of the thresholds below.
         max_sample_count = LARGE_PAYLOAD_BYTES // _EVENT_OVERHEAD_BYTES + 1
         sample = changes[:max_sample_count]
         sample_bytes = sum(map(_estimate_event_bytes, sample))
@@ -465,6 +456,7 @@ class _WatchStream:
         revision_count = 0
         last_revision = 0
         for change in changes:
+            # Checking first avoids creating a coroutine for every change.
             if self._time_slicer.should_yield:
                 await self._time_slicer.maybe_yield()
             revision, key, _, new_row = change
@@ -475,8 +467,8 @@ class _WatchStream:
             event_bytes = _estimate_event_bytes(change, with_previous=with_previous)
             is_new_revision = revision != last_revision
             is_message_full = revision_count == _MAX_MESSAGE_REVISIONS or message_bytes >= _FULL_MESSAGE_BYTES
-            exceeds_fragment_limit = message_bytes + event_bytes > max_fragment_bytes
-            if (is_new_revision and is_message_full) or (events and exceeds_fragment_limit):
+            is_fragment_full = message_bytes + event_bytes > max_fragment_bytes
+            if (is_new_revision and is_message_full) or (events and is_fragment_full):
                 # Like etcd, report the store's revision in a message with the maximum number of revisions.
                 header_revision = (
                     last_revision if revision_count < _MAX_MESSAGE_REVISIONS else _CURRENT_REVISION

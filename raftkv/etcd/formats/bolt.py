@@ -86,8 +86,9 @@ class BoltReader:
         self._data = data
         first_meta = self._read_meta_page(0)
         # The second meta page's offset is the page size, which must be guessed if the first is invalid.
-        page_sizes = [first_meta.page_bytes] if first_meta else _POSSIBLE_PAGE_SIZES
-        valid_meta_pages = list(filter(None, [first_meta, *map(self._read_meta_page, page_sizes)]))
+        second_meta_offsets = [first_meta.page_bytes] if first_meta else _POSSIBLE_PAGE_SIZES
+        candidates = [first_meta, *map(self._read_meta_page, second_meta_offsets)]
+        valid_meta_pages = [meta for meta in candidates if meta is not None]
         if not valid_meta_pages:
             raise ValueError("it isn't a snapshot of etcd")
         current_meta = max(valid_meta_pages, key=lambda meta: meta.transaction_id)
@@ -220,12 +221,8 @@ class BoltWriter:
                 page_id = self._page_count
                 first_key = page_pairs[0][0] if page_pairs else b""
                 parent_pairs.append((first_key, page_id.to_bytes(_PAGE_ID_BYTES, "little")))
-                page = _encode_page(
-                    page_id,
-                    page_type,
-                    len(page_pairs),
-                    _encode_page_body(page_pairs, page_type, is_root_tree=is_root_tree),
-                )
+                body = _encode_page_body(page_pairs, page_type, is_root_tree=is_root_tree)
+                page = _encode_page(page_id, page_type, len(page_pairs), body)
                 self._page_count += len(page) // PAGE_BYTES
                 yield page
             if len(parent_pairs) == 1:

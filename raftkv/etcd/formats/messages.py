@@ -26,6 +26,7 @@ from raftkv.state_machine.store.row import (
     value_offset_from_length_and_flags,
 )
 
+# The protobuf classes are created at runtime, so they have no static types.
 Message = Any
 Descriptor = Any
 Fields = dict[str, Any]
@@ -57,7 +58,7 @@ def make_key_value(key: bytes, item: Item) -> Fields:
     """Return the fields of a ``KeyValue``, given a key in its stored form."""
     value, create_revision, mod_revision, version, _content_type, lease_id = item
     return {
-        # Only keys that start with a NUL byte are stored escaped, so skip the call for all others.
+        # A stored key is escaped only if its first byte is 0. Skipping the call otherwise is faster.
         "key": key if key[0] else to_client_key(key),
         "create_revision": create_revision,
         "mod_revision": mod_revision,
@@ -68,7 +69,7 @@ def make_key_value(key: bytes, item: Item) -> Fields:
 
 
 def rows_to_key_values(keys: Sequence[bytes], rows: Sequence[bytes], *, keys_only: bool) -> list[Fields]:
-    """Like ``make_key_value``, but for many *rows*: the packed form of a key's value and metadata.
+    """Like ``make_key_value``, but for many keys, whose values and metadata are still packed in rows.
 
     Rows are unpacked directly, because creating an ``Item`` takes as long as encoding it.
     """
@@ -102,7 +103,8 @@ class DeferredChunk:
 
 
 Chunk = bytes | DeferredChunk
-ChunkFactory = Callable[[Callable[[], bytes]], Chunk]
+_ChunkEncoder = Callable[[], bytes]
+ChunkFactory = Callable[[_ChunkEncoder], Chunk]
 """Calls a chunk's encoding function, and returns either the bytes or a ``DeferredChunk``."""
 
 
@@ -119,11 +121,9 @@ class LazyRepeatedField:
     @staticmethod
     def from_values(value: LazyRepeatedField | Iterable[Any] | None) -> LazyRepeatedField:
         """Split plain values into batches. None means no values, and a lazy field is returned unchanged."""
-        return (
-            value
-            if isinstance(value, LazyRepeatedField)
-            else LazyRepeatedField(split_into_batches(value or (), _element_size_bytes))
-        )
+        if isinstance(value, LazyRepeatedField):
+            return value
+        return LazyRepeatedField(split_into_batches(value or (), _element_size_bytes))
 
 
 class MessageCodec(Protocol):
@@ -203,7 +203,8 @@ class ProtobufCodec:
         for name, value in fields.items():
             field = descriptor.fields_by_name[name]
             if is_nested_response(field, value):
-                for response in value if field.is_repeated else [value]:
+                responses = value if field.is_repeated else [value]
+                for response in responses:
                     yield from self._encode_nested_response(field, response, make_chunk)
             elif field.is_repeated:
                 repeated = LazyRepeatedField.from_values(value)
@@ -243,6 +244,7 @@ class ProtobufCodec:
 
 def is_nested_response(field: Descriptor, value: Any) -> bool:
     """Return whether a field holds the responses within a transaction, each of which may be large."""
+    # These are ``TxnResponse.responses``, and the fields of ``ResponseOp``, such as ``response_range``.
     return bool(value) and field.name.startswith("response")
 
 
@@ -261,11 +263,11 @@ def split_into_batches(values: Iterable[Any], size_of: Callable[[Any], int]) -> 
         yield batch
 
 
-def _element_size_bytes(value: Any) -> int:
+def _element_size_bytes(element: Any) -> int:
     """Return the size of a key, or the combined key and value size of a ``KeyValue``."""
-    if type(value) is not dict:
-        return len(value or b"")
-    return len(value.get("key", b"")) + len(value.get("value", b""))
+    if type(element) is not dict:
+        return len(element or b"")
+    return len(element.get("key", b"")) + len(element.get("value", b""))
 
 
 def _encode_varint(number: int) -> bytes:

@@ -37,9 +37,9 @@ def call_grpc(
     target = urlsplit(url)
     http2 = ngh2.Connection(ngh2.Role.CLIENT)
     headers = {":method": "POST", ":scheme": target.scheme, ":authority": target.netloc, ":path": path}
-    headers |= {"content-type": "application/grpc", "te": "trailers"} | (
-        {"token": auth_token} if auth_token else {}
-    )
+    headers |= {"content-type": "application/grpc", "te": "trailers"}
+    if auth_token:
+        headers["token"] = auth_token
     http2.initiate_connection({ngh2.Setting.INITIAL_WINDOW_SIZE: _FLOW_CONTROL_WINDOW_BYTES})
     http2.set_local_window_size(_FLOW_CONTROL_WINDOW_BYTES)
     stream_id = http2.send_request([(name.encode(), value.encode()) for name, value in headers.items()])

@@ -1,13 +1,7 @@
 """The client side of ``raftkv import``: copies etcd's keys, history, leases and accounts to a cluster.
 
-An import copies a snapshot, and can then follow etcd's changes until the *cutover*, when the operator
-switches from etcd to raftkv.
-
-Keys, history and leases are sent as a sequence of numbered commands, called *parts*. See
-``state_machine/engine/etcd/importing.py`` for how the cluster applies them.
-
-Each change in etcd's history is a ``KeyVersion``: (revision, sub-revision, key, row). The *row* is the packed
-value and metadata, or None for a deletion.
+An import copies a snapshot, and can then follow etcd's changes until the operator cuts over to raftkv. The
+data is sent as numbered commands, which ``state_machine/engine/etcd/importing.py`` applies.
 """
 
 from __future__ import annotations
@@ -21,6 +15,8 @@ import time
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+from itertools import groupby
+from operator import itemgetter
 from typing import IO, Any
 
 from raftkv.client.errors import Unreachable
@@ -52,11 +48,10 @@ from raftkv.state_machine.commands.etcd import (
 from raftkv.state_machine.store.lease import MIN_TTL_MS
 from raftkv.state_machine.store.row import to_stored_key
 
-# Maximum number of changes or leases per part. ``SHORT_COMMAND_STEPS`` is the amount of work that a command
-# can do without noticeably delaying other clients.
+# The changes or leases per command are limited, so that an import doesn't noticeably delay other clients.
 _MAX_PART_CHANGES = SHORT_COMMAND_STEPS // 2
 
-# The higher limit for a part that contains only one revision.
+# The higher limit for a command that contains only one revision.
 _MAX_SINGLE_REVISION_CHANGES = SHORT_COMMAND_STEPS
 _MAX_PART_BYTES = 1 << 20
 
@@ -72,8 +67,13 @@ _WATCH_POLL_INTERVAL_S = 0.1
 _CATCH_UP_TIMEOUT_S = 30.0
 _MAX_QUEUED_REVISIONS = 500
 
-# This TTL tells the cluster that a lease has ended. A live lease is sent with at least 1 s, which is more.
+# Marks a lease as ended. It is below 1 s, the shortest TTL that is sent for a live lease.
 _ENDED_LEASE_TTL_MS = MIN_TTL_MS
+
+_EMPTY_PROTOBUF_MESSAGE = "Nothing"
+
+# (revision, key, row). The row is the packed value and metadata, or None for a deletion.
+_Change = tuple[int, bytes, bytes | None]
 
 # Carries one revision per item from the watch thread, or the exception that stopped the thread.
 ChangeQueue = queue.Queue[list[KeyVersion] | Exception]
@@ -153,12 +153,12 @@ class EtcdImporter:
 
     def import_snapshot(self, snapshot: EtcdSnapshotReader, source: EtcdSourceClient | None = None) -> None:
         """Import a snapshot. ``source`` is the etcd that it came from, or None if it came from a file."""
-        # Its users and roles stay readable after its file is closed.
+        # The snapshot's users and roles stay readable after its file is closed.
         self._accounts_snapshot = snapshot
-        # Repeat until all data from any interrupted import has been removed.
-        has_more = True
-        while has_more:
-            has_more = self._send_part(BeginImport())
+        # Each ``BeginImport`` removes some of the data that an interrupted import has left behind.
+        has_leftover_data = True
+        while has_leftover_data:
+            has_leftover_data = self._send_part(BeginImport())
         self._warn_if_target_less_secure(snapshot, source)
         self._advance_compact_revision(snapshot.compact_revision)
         self._sync_leases(snapshot.lease_ttls_s)
@@ -196,12 +196,13 @@ class EtcdImporter:
             self._notify("Copying users and roles. If this is interrupted, run it again with --only-users.")
             self.copy_accounts(self._accounts_snapshot, may_exist=False)
 
-    # -- parts ---------------------------------------------------------------------------------------------
+    # -- sending commands ----------------------------------------------------------------------------------
 
     def _send_part(self, part: ImportPart) -> bool:
-        """Send one part of the import. Return True if it has more work to do, and so must be sent again."""
+        """Send the import's next command. Return True if its work is unfinished, so it must be repeated."""
         self._part_number += 1
-        return self._client.imports.send(encode(EtcdImport(self._import_id, self._part_number, part))).more
+        command = EtcdImport(self._import_id, self._part_number, part)
+        return self._client.imports.send(encode(command)).more
 
     def _advance_compact_revision(self, revision: int) -> None:
         if revision > self._compact_revision:
@@ -309,9 +310,8 @@ class EtcdImporter:
         imported_roles = self._copy_roles(snapshot)
         self._copy_users(snapshot, imported_roles)
         if snapshot.requires_credentials:
-            # "Nothing" is the name of the empty protobuf message.
             self.has_enabled_auth = self._try_account_change(
-                "the requirement to authenticate", path="enable", message_name="Nothing"
+                "the requirement to authenticate", path="enable", message_name=_EMPTY_PROTOBUF_MESSAGE
             )
 
     def _copy_roles(self, snapshot: EtcdSnapshotReader) -> set[str]:
@@ -319,7 +319,7 @@ class EtcdImporter:
         imported_roles = {"root"}
         for role in snapshot.roles:
             name = role.name.decode("utf-8", "replace")
-            if self._try_account_change(f"role {name}", "role/add", "NewRole", name=name):
+            if self._try_account_change(f"role {name}", path="role/add", message_name="NewRole", name=name):
                 self.role_count += 1
                 imported_roles.add(name)
                 for permission in role.keyPermission:
@@ -365,43 +365,33 @@ class EtcdImporter:
         return True
 
 
-def _split_into_parts(versions: Iterable[KeyVersion]) -> Iterator[list[tuple[int, bytes, bytes | None]]]:
-    """Group key versions into import parts, each a list of (revision, key, row).
-
-    A revision is split only if it doesn't fit into one part. For example, suppose that a part holds 4
-    changes, or 8 of a single revision. Revisions with 1, 2, 3 and 10 changes then give parts of 1 + 2, 3, 8
-    and 2.
-    """
-    pending: list[tuple[int, bytes, bytes | None]] = []
-    pending_bytes = 0
-    # The number and size of the leading changes in ``pending`` whose revisions are complete.
-    complete_count = 0
-    complete_bytes = 0
-    current_revision = None
-    for revision, _sub_revision, key, row in versions:
-        if not key:
-            raise ImportFailed(f"etcd's data is corrupt: revision {revision} has an empty key")
-        if revision != current_revision:
-            current_revision = revision
-            complete_count = len(pending)
-            complete_bytes = pending_bytes
-        change_bytes = len(key) + len(row or b"") + _CHANGE_OVERHEAD_BYTES
-        max_pending_bytes = _MAX_PART_BYTES - change_bytes
-        # If this change doesn't fit, emit the complete revisions.
-        if complete_count and (len(pending) >= _MAX_PART_CHANGES or pending_bytes > max_pending_bytes):
-            yield pending[:complete_count]
-            pending = pending[complete_count:]
-            pending_bytes -= complete_bytes
-            complete_count = 0
-        # If the current revision alone is too large, split it.
-        if pending and (len(pending) >= _MAX_SINGLE_REVISION_CHANGES or pending_bytes > max_pending_bytes):
-            yield pending
-            pending = []
-            pending_bytes = 0
-        pending.append((revision, to_stored_key(key), row))
-        pending_bytes += change_bytes
-    if pending:
-        yield pending
+def _split_into_parts(versions: Iterable[KeyVersion]) -> Iterator[list[_Change]]:
+    """Yield one batch of changes per command. A revision is split only if it is too large by itself."""
+    batch: list[_Change] = []
+    batch_bytes = 0
+    for revision, revision_versions in groupby(versions, key=itemgetter(0)):
+        earlier_count = len(batch)
+        earlier_bytes = batch_bytes
+        for _revision, _sub_revision, key, row in revision_versions:
+            if not key:
+                raise ImportFailed(f"etcd's data is corrupt: revision {revision} has an empty key")
+            change_bytes = len(key) + len(row or b"") + _CHANGE_OVERHEAD_BYTES
+            max_batch_bytes = _MAX_PART_BYTES - change_bytes
+            # If this change doesn't fit, flush the changes of earlier revisions.
+            if earlier_count and (len(batch) >= _MAX_PART_CHANGES or batch_bytes > max_batch_bytes):
+                yield batch[:earlier_count]
+                batch = batch[earlier_count:]
+                batch_bytes -= earlier_bytes
+                earlier_count = 0
+            # If this revision alone is too large, split it.
+            if batch and (len(batch) >= _MAX_SINGLE_REVISION_CHANGES or batch_bytes > max_batch_bytes):
+                yield batch
+                batch = []
+                batch_bytes = 0
+            batch.append((revision, to_stored_key(key), row))
+            batch_bytes += change_bytes
+    if batch:
+        yield batch
 
 
 def _enqueue_source_changes(source: EtcdSourceClient, after_revision: int, change_queue: ChangeQueue) -> None:
