@@ -1,18 +1,16 @@
 """A job store for APScheduler 3 that any number of schedulers can share. See docs/guide/schedulers.md.
 
+A scheduler claims a job before running it, as with a message queue's visibility timeout. For example, an
+hourly job is due at 12:00:00, and the takeover delay is 30 s:
+
+- A scheduler claims the job by making it due at 12:00:30. Its ``next_run_time`` stays 12:00:00.
+- The scheduler submits the run to an executor, and completes the claim by setting both times to 13:00:00.
+- If the scheduler crashes first, another scheduler takes over at 12:00:30.
+
 Each job has up to two keys under ``apscheduler/{NAME}/``, which are written in one transaction:
 
-- ``jobs/ID`` holds the job's due time and its pickled state, which includes ``next_run_time``.
-- ``due/STAMP/ID`` is empty, and indexes the job by due time. Paused jobs have no index entry.
-
-Due times are stored as *stamps*: Unix microseconds as 18 digits, so that the strings sort chronologically.
-
-A job's due time equals its ``next_run_time``, unless a scheduler has claimed the job. For example, an hourly
-job is due at 12:00:00, and the takeover delay is 30 s:
-
-- A scheduler *claims* the job by moving only its due time to 12:00:30, so the other schedulers ignore it.
-- The scheduler submits the run to an executor, and *completes* the claim by setting both times to 13:00:00.
-- If the scheduler crashes first, the job is due again at 12:00:30, and another scheduler takes over.
+- ``jobs/ID`` holds the job's due timestamp and its pickled state.
+- ``due/TIMESTAMP/ID`` is empty, and indexes the job by due time. Paused jobs have no index entry.
 """
 
 from __future__ import annotations
@@ -41,11 +39,8 @@ JobState = dict[str, Any]
 _KeyAndModRevision = tuple[str, int]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-# The due stamp of a paused job. It sorts after all other stamps.
+# The due timestamp of a paused job. It sorts after all other timestamps.
 _NEVER_STAMP = "never"
-# The planned wakeup until the index is first read. It sorts before all stamps, so no new index entry wakes
-# the scheduler.
-_NOT_PLANNED_STAMP = ""
 # Small enough that a scheduler completes a batch of claims long before they expire.
 _MAX_BATCH_JOBS = 20
 # Appended to a claimed job, to reserve space for its next run time. Without it, a cluster that is out of
@@ -98,9 +93,9 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         self._known_index_entries: set[_KeyAndModRevision] = set()
         # The index entries that are stale, or whose jobs this process can't run.
         self._ignored_index_entries: set[_KeyAndModRevision] = set()
-        # The earliest due stamp when the main loop last read the index, and the earliest one added since
-        # then. The loop sleeps until the earlier of the two.
-        self._planned_wakeup_stamp = _NOT_PLANNED_STAMP
+        # The main loop sleeps until the earlier of these: the first due timestamp when it last read the index
+        # (None until it has), and the first one added since then.
+        self._planned_wakeup_stamp: str | None = None
         self._earliest_added_stamp = _NEVER_STAMP
 
     def start(self, scheduler: BaseScheduler, alias: str) -> None:
@@ -127,8 +122,10 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
 
     def add_job(self, job: Job) -> None:
         state = _get_job_state(job)
-        due_stamp = _encode_stamp(job.next_run_time)
-        if not self._compare_and_set_job(job.id, expected_item=None, new_state=state, due_stamp=due_stamp):
+        due_timestamp = _encode_stamp(job.next_run_time)
+        if not self._compare_and_set_job(
+            job.id, expected_item=None, new_state=state, due_timestamp=due_timestamp
+        ):
             self._last_duplicate_job = job
             raise ConflictingIdError(job.id)
 
@@ -148,11 +145,11 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             with suppress(Exception):
                 stored_state = _unpickle_job_state(item) if item else {}
             state = _merge_job_state(stored_state, job)
-            due_stamp = _encode_stamp(state["next_run_time"])
+            due_timestamp = _encode_stamp(state["next_run_time"])
             # Keep the stored due time unless the job is rescheduled, to preserve any active claim.
-            if item and stored_state and due_stamp == _encode_stamp(stored_state["next_run_time"]):
-                due_stamp = _read_due_stamp(item)
-            if self._compare_and_set_job(job.id, item, state, due_stamp):
+            if item and stored_state and due_timestamp == _encode_stamp(stored_state["next_run_time"]):
+                due_timestamp = _read_due_stamp(item)
+            if self._compare_and_set_job(job.id, item, state, due_timestamp):
                 return
 
     def remove_job(self, job_id: str) -> None:
@@ -177,15 +174,15 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         abandon_claims_at = started_at + self._takeover_delay * _ABANDON_CLAIMS_FRACTION
         claimed_jobs: list[_LoadedJob] = []
         try:
-            for due_stamp, job_id, entry in self._iter_candidate_index_entries():
+            for due_timestamp, job_id, entry in self._iter_candidate_index_entries():
                 is_batch_complete = (
                     len(claimed_jobs) == _MAX_BATCH_JOBS or datetime.now(UTC) > stop_claiming_at
                 )
-                is_due = due_stamp <= _encode_stamp(now)
+                is_due = due_timestamp <= _encode_stamp(now)
                 if not is_due or (claimed_jobs and is_batch_complete):
                     break
                 job = self._try_claim_job(
-                    job_id, due_stamp, entry, claim_expires_at=started_at + self._takeover_delay
+                    job_id, due_timestamp, entry, claim_expires_at=started_at + self._takeover_delay
                 )
                 if job is not None:
                     claimed_jobs.append(job)
@@ -208,23 +205,24 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         # While the index is being read, ``_on_index_change`` may lower this again from another thread.
         self._earliest_added_stamp = _NEVER_STAMP
         try:
-            self._planned_wakeup_stamp = next(
-                (stamp for stamp, _, _ in self._iter_candidate_index_entries()), _NEVER_STAMP
-            )
+            due_timestamps = (timestamp for timestamp, _, _ in self._iter_candidate_index_entries())
+            first_due_timestamp = next(due_timestamps, _NEVER_STAMP)
         except raftkv.RaftkvError as error:
             # NB: Raising would kill the scheduler's thread.
             logger.warning("Can't read when the next job is due, and will try again: %s", error)
             return datetime.now(UTC) + _RETRY_DELAY
-        wakeup_stamp = min(self._planned_wakeup_stamp, self._earliest_added_stamp)
-        return _decode_stamp(wakeup_stamp)
+        self._planned_wakeup_stamp = first_due_timestamp
+        return _decode_stamp(min(first_due_timestamp, self._earliest_added_stamp))
 
     def _try_claim_job(
-        self, job_id: str, due_stamp: str, index_entry: raftkv.Item, claim_expires_at: datetime
+        self, job_id: str, due_timestamp: str, index_entry: raftkv.Item, claim_expires_at: datetime
     ) -> _LoadedJob | None:
         """Claim and return the job of a due index entry. Return None if this scheduler shouldn't run it."""
         job_item = self._client.get(self._jobs_prefix + job_id)
+        job = None
         # The index entry is stale if the job has since been removed, rescheduled or claimed.
-        job = self._try_load_job(job_item) if job_item and _read_due_stamp(job_item) == due_stamp else None
+        if job_item and _read_due_stamp(job_item) == due_timestamp:
+            job = self._try_load_job(job_item)
         if job is None or not self._can_submit_to_executor(job):
             self._ignored_index_entries.add((index_entry.key, index_entry.mod_revision))
             return None
@@ -235,7 +233,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
                 job_id,
                 expected_item=job_item,
                 new_state=job.original_state,
-                due_stamp=_encode_stamp(claim_expires_at),
+                due_timestamp=_encode_stamp(claim_expires_at),
                 padding=_CLAIM_PADDING,
             )
         except raftkv.TooLarge as error:
@@ -261,11 +259,8 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         if restore_info is None:
             return False
         restored_at = restore_info.time
-        if restored_at is None:
-            logger.warning(_MAY_REPEAT_WARNING, job.id)
-            return False
-        was_due_before_restore = job.next_run_time <= restored_at
-        if was_due_before_restore and not job.coalesce:
+        was_due_before_restore = restored_at is not None and job.next_run_time <= restored_at
+        if restored_at is None or (was_due_before_restore and not job.coalesce):
             logger.warning(_MAY_REPEAT_WARNING, job.id)
             return False
 
@@ -288,12 +283,8 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         )
 
         # A job without further runs is paused instead of removed, so that it can still be run by hand.
-        self._compare_and_set_job(
-            job.id,
-            job_item,
-            job.original_state | {"next_run_time": next_run_time},
-            _encode_stamp(next_run_time),
-        )
+        new_state = job.original_state | {"next_run_time": next_run_time}
+        self._compare_and_set_job(job.id, job_item, new_state, _encode_stamp(next_run_time))
         return True
 
     def _can_submit_to_executor(self, job: Job) -> bool:
@@ -310,12 +301,12 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
 
     def _complete_claim(self, job_id: str, next_run_time: datetime | None) -> None:
         """Complete a claim by storing the next run time, or removing the job if it has none. Never raises."""
-        claimed_run_stamp = _encode_stamp(self._claimed_jobs.pop(job_id).original_state["next_run_time"])
+        run_timestamp = _encode_stamp(self._claimed_jobs.pop(job_id).original_state["next_run_time"])
         try:
             while item := self._client.get(self._jobs_prefix + job_id):
                 state = _unpickle_job_state(item)
                 # Another process has paused or rescheduled the job, or has taken over and completed the run.
-                if _encode_stamp(state["next_run_time"]) != claimed_run_stamp:
+                if _encode_stamp(state["next_run_time"]) != run_timestamp:
                     break
                 state["next_run_time"] = next_run_time
                 new_state = state if next_run_time else None
@@ -337,13 +328,18 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         self._known_index_entries = entries
         if added:
             first_key, _ = min(added)
-            due_stamp = first_key.removeprefix(self._index_prefix).partition("/")[0]
-            self._earliest_added_stamp = min(self._earliest_added_stamp, due_stamp)
-            if due_stamp < self._planned_wakeup_stamp and self._scheduler.running:
+            due_timestamp, _ = self._parse_index_key(first_key)
+            self._earliest_added_stamp = min(self._earliest_added_stamp, due_timestamp)
+            planned_wakeup = self._planned_wakeup_stamp
+            if planned_wakeup is not None and due_timestamp < planned_wakeup and self._scheduler.running:
                 self._scheduler.wakeup()
 
+    def _parse_index_key(self, key: str) -> tuple[str, str]:
+        due_timestamp, _, job_id = key.removeprefix(self._index_prefix).partition("/")
+        return due_timestamp, job_id
+
     def _iter_candidate_index_entries(self) -> Iterator[tuple[str, str, raftkv.Item]]:
-        """Yield ``(due_stamp, job_id, entry)`` for each index entry that isn't ignored, earliest first."""
+        """Yield ``(due_timestamp, job_id, entry)`` for each entry that isn't ignored, earliest first."""
         start_key = self._index_prefix
         while True:
             page = self._client.page(
@@ -351,8 +347,8 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             )
             for entry in page.items:
                 if (entry.key, entry.mod_revision) not in self._ignored_index_entries:
-                    due_stamp, _, job_id = entry.key.removeprefix(self._index_prefix).partition("/")
-                    yield due_stamp, job_id, entry
+                    due_timestamp, job_id = self._parse_index_key(entry.key)
+                    yield due_timestamp, job_id, entry
             if page.cursor is None:
                 return
             # Continue at the smallest key after this page.
@@ -369,7 +365,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         job_id: str,
         expected_item: raftkv.Item | None,
         new_state: JobState | None,
-        due_stamp: str = _NEVER_STAMP,
+        due_timestamp: str = _NEVER_STAMP,
         padding: bytes = b"",
     ) -> bool:
         """Update a job and its index entry if the job is still ``expected_item``. Return whether it was.
@@ -378,22 +374,20 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         """
         key = self._jobs_prefix + job_id
         txn = self._client.txn()
-        txn.when(
-            raftkv.absent(key)
-            if expected_item is None
-            else raftkv.ModRevision(key) == expected_item.mod_revision
-        )
-        old_stamp = _NEVER_STAMP if expected_item is None else _read_due_stamp(expected_item)
-        if old_stamp not in (due_stamp, _NEVER_STAMP):
-            txn.then(raftkv.Delete(f"{self._index_prefix}{old_stamp}/{job_id}"))
-        if due_stamp != _NEVER_STAMP:
-            txn.then(raftkv.Put(f"{self._index_prefix}{due_stamp}/{job_id}", b""))
+        if expected_item is None:
+            txn.when(raftkv.absent(key))
+        else:
+            txn.when(raftkv.ModRevision(key) == expected_item.mod_revision)
+            old_timestamp = _read_due_stamp(expected_item)
+            if old_timestamp not in (due_timestamp, _NEVER_STAMP):
+                txn.then(raftkv.Delete(f"{self._index_prefix}{old_timestamp}/{job_id}"))
+        if due_timestamp != _NEVER_STAMP:
+            txn.then(raftkv.Put(f"{self._index_prefix}{due_timestamp}/{job_id}", b""))
         if new_state is None:
             txn.then(raftkv.Delete(key))
         else:
-            txn.then(
-                raftkv.Put(key, f"{due_stamp}\n".encode() + pickle.dumps(new_state, protocol=5) + padding)
-            )
+            value = f"{due_timestamp}\n".encode() + pickle.dumps(new_state, protocol=5) + padding
+            txn.then(raftkv.Put(key, value))
         return txn.commit().succeeded
 
     def _try_load_job(self, item: raftkv.Item) -> _LoadedJob | None:
@@ -418,7 +412,7 @@ class _LoadedJob(Job):  # type: ignore[misc]
 
 
 def _raise_if_interpreter_is_exiting() -> None:
-    """Raise ``RuntimeError`` if Python is shutting down, in which case all executor pools reject new jobs."""
+    """Submit a no-op to a pool. Every pool raises ``RuntimeError`` while Python is shutting down."""
     with ThreadPoolExecutor() as pool:
         pool.submit(lambda: None)
 
@@ -435,15 +429,12 @@ def _merge_job_state(stored_state: JobState, job: Job) -> JobState:
     # Every process re-adds its jobs at startup. Keep the stored run time, so that this neither drops a due
     # run nor repeats a finished one.
     stored_run_time = stored_state.get("next_run_time")
-    new_run_time = state["next_run_time"]
-    is_periodic = not isinstance(job.trigger, DateTrigger)
-    if (
-        stored_run_time
-        and new_run_time
-        and is_periodic
-        and repr(stored_state["trigger"]) == repr(job.trigger)
-        and _is_first_run_set_by_trigger(job)
-    ):
+    is_either_paused = not stored_run_time or not state["next_run_time"]
+    is_one_off = isinstance(job.trigger, DateTrigger)
+    if is_either_paused or is_one_off:
+        return state
+    has_same_trigger = repr(stored_state["trigger"]) == repr(job.trigger)
+    if has_same_trigger and _is_first_run_set_by_trigger(job):
         state["next_run_time"] = stored_run_time
     return state
 
@@ -469,6 +460,7 @@ def _is_first_run_set_by_trigger(job: Job) -> bool:
 
 
 def _encode_stamp(time: datetime | None) -> str:
+    """Encode a time as 18 digits of Unix microseconds, so that the strings sort chronologically."""
     if time is None:
         return _NEVER_STAMP
     # Use integer division, because a float would lose precision.
@@ -476,12 +468,12 @@ def _encode_stamp(time: datetime | None) -> str:
     return f"{max(0, microseconds):018d}"
 
 
-def _decode_stamp(stamp: str) -> datetime | None:
-    return None if stamp == _NEVER_STAMP else _EPOCH + timedelta(microseconds=int(stamp))
+def _decode_stamp(timestamp: str) -> datetime | None:
+    return None if timestamp == _NEVER_STAMP else _EPOCH + timedelta(microseconds=int(timestamp))
 
 
 def _read_due_stamp(item: raftkv.Item) -> str:
-    """Return a stored job's due stamp, which is the first line of its value."""
+    """Return a stored job's due timestamp, which is the first line of its value."""
     return item.value.partition(b"\n")[0].decode()
 
 

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from uuid import uuid4
 
 from celery.beat import ScheduleEntry, Scheduler
-from celery.schedules import schedule as interval
+from celery.schedules import schedule as IntervalSchedule
 
 import raftkv
 
@@ -93,10 +93,10 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             for key, item in items.items():
                 items_by_directory[key.rpartition("/")[0]].append(item)
             for entry in list(self.schedule.values()):
-                markers = items_by_directory[self._marker_directory(entry)]
-                self._take_over_unsent_runs(entry, markers)
+                unsent_markers = items_by_directory[self._marker_directory(entry)]
+                self._take_over_unsent_runs(entry, unsent_markers)
                 last_run = items.get(self._last_run_key(entry))
-                check_delays_s.append(self._claim_and_send_if_due(entry, last_run, markers))
+                check_delays_s.append(self._claim_and_send_if_due(entry, last_run, unsent_markers))
         except raftkv.RaftkvError as error:
             logger.warning(
                 "A raftkv request failed, so due tasks are delayed until the next attempt: %s", error
@@ -137,7 +137,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             return _CHECK_IMMEDIATELY_S
 
         entry.total_run_count = last_run.json()["count"]
-        last_run_at = datetime.fromisoformat(last_run.json()["at"])
+        last_run_at = _parse_timestamp(last_run)
         is_due, next_check_in_s = self._evaluate_schedule_at(entry, last_run_at, now)
         if is_due:
             if self._skip_runs_before_restore(entry, last_run, now):
@@ -145,12 +145,11 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             run_number = entry.total_run_count + 1
             marker_key = f"{self._marker_directory(entry)}/{run_number}"
             task_id = entry.options.get("task_id") or str(uuid4())
-            txn = self._client.txn().when(raftkv.ModRevision(last_run_key) == last_run.mod_revision)
-            txn.then(
+            is_claimed = self._put_if_unchanged(
+                last_run,
                 raftkv.Put(last_run_key, _encode_last_run(now, run_number)),
                 raftkv.Put(marker_key, _encode_unsent_marker(now, task_id)),
             )
-            is_claimed = txn.commit().succeeded
             if is_claimed and not self._try_send_claimed_run(entry, marker_key, task_id):
                 # Sending failed. The new marker stays for a retry, and supersedes the older markers.
                 self._delete_markers(older_markers)
@@ -164,7 +163,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         restore_info = self._client.restore_since(last_run.key, last_run.mod_revision)
         if restore_info is None:
             return False
-        last_run_at = datetime.fromisoformat(last_run.json()["at"])
+        last_run_at = _parse_timestamp(last_run)
         if restore_info.time is None or restore_info.time < last_run_at:
             logger.warning("raftkv was restored at an unknown time, so %s may repeat a run", entry.name)
             return False
@@ -172,15 +171,14 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             self._warn_if_run_may_repeat(entry, last_run_at, now)
             return False
         skipped_until = restore_info.time
-        if isinstance(entry.schedule, interval) and entry.schedule.run_every and not entry.schedule.relative:
+        if _is_fixed_interval(entry) and entry.schedule.run_every:
             # Round down to a whole interval, so that later runs aren't postponed. For example, an hourly
             # entry last ran at 9:10, and the restore was at 11:30. Skip until 11:10, to run next at 12:10.
             skipped_until -= (restore_info.time - last_run_at) % entry.schedule.run_every
         logger.warning(_SKIPPED_AFTER_RESTORE_WARNING, f"the runs of {entry.name} until {skipped_until}")
         self._warn_if_run_may_repeat(entry, skipped_until, now)
-        txn = self._client.txn().when(raftkv.ModRevision(last_run.key) == last_run.mod_revision)
         new_last_run = _encode_last_run(skipped_until, entry.total_run_count + 1)
-        txn.then(raftkv.Put(last_run.key, new_last_run)).commit()
+        self._put_if_unchanged(last_run, raftkv.Put(last_run.key, new_last_run))
         return True
 
     def _warn_if_run_may_repeat(self, entry: ScheduleEntry, last_run_at: datetime, now: datetime) -> None:
@@ -199,9 +197,8 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         # Celery does wall-clock arithmetic, so an entry would always be due during the repeated hour at the
         # end of daylight saving time. A fixed UTC offset avoids that.
         last_run_offset = last_run_at.astimezone(zone).utcoffset() or timedelta(0)
-        is_plain_interval = isinstance(schedule, interval) and not schedule.relative
-        is_offset_unchanged = last_run_offset == now.astimezone(zone).utcoffset()
-        if is_plain_interval or is_offset_unchanged:
+        current_offset = now.astimezone(zone).utcoffset()
+        if _is_fixed_interval(entry) or last_run_offset == current_offset:
             zone = timezone(last_run_offset)
         entry.last_run_at = last_run_at.astimezone(zone)
         original_nowfun = schedule.nowfun
@@ -227,16 +224,20 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         *older_markers, newest_marker = sorted(expired, key=_marker_run_number)
         self._delete_markers(older_markers)
         task_id = newest_marker.json()["task_id"]
-        if self._client.restore_since(newest_marker.key, newest_marker.mod_revision):
+        restore_info = self._client.restore_since(newest_marker.key, newest_marker.mod_revision)
+        if restore_info:
             logger.warning(_SKIPPED_AFTER_RESTORE_WARNING, f"the task {task_id} of {entry.name}")
             self._delete_markers([newest_marker])
             return
         # Claim the run by refreshing its marker's time, so that only one process takes it over.
-        txn = self._client.txn().when(raftkv.ModRevision(newest_marker.key) == newest_marker.mod_revision)
-        txn.then(raftkv.Put(newest_marker.key, _encode_unsent_marker(now, task_id)))
-        if txn.commit().succeeded:
+        refresh_marker = raftkv.Put(newest_marker.key, _encode_unsent_marker(now, task_id))
+        if self._put_if_unchanged(newest_marker, refresh_marker):
             logger.warning("Taking over the task %s of %s, which may have been sent", task_id, entry.name)
             self._try_send_claimed_run(entry, newest_marker.key, task_id)
+
+    def _put_if_unchanged(self, item: raftkv.Item, *puts: raftkv.Put) -> bool:
+        txn = self._client.txn().when(raftkv.ModRevision(item.key) == item.mod_revision)
+        return txn.then(*puts).commit().succeeded
 
     def _delete_markers(self, markers: list[raftkv.Item]) -> None:
         for marker in markers:
@@ -273,7 +274,15 @@ def _marker_run_number(marker: raftkv.Item) -> int:
 
 
 def _marker_age_s(marker: raftkv.Item, now: datetime) -> float:
-    return (now - datetime.fromisoformat(marker.json()["at"])).total_seconds()
+    return (now - _parse_timestamp(marker)).total_seconds()
+
+
+def _parse_timestamp(item: raftkv.Item) -> datetime:
+    return datetime.fromisoformat(item.json()["at"])
+
+
+def _is_fixed_interval(entry: ScheduleEntry) -> bool:
+    return isinstance(entry.schedule, IntervalSchedule) and not entry.schedule.relative
 
 
 def _encode_last_run(last_run_at: datetime, count: int) -> str:

@@ -102,21 +102,17 @@ class AsyncKeptLease(BackgroundService):
         self._get_abandon_reason = get_abandon_reason
         self.ttl_s = to_seconds(ttl)
         self._lease_id: int | None = None
-        # Empty until the grant.
-        self._granting_cluster_id = ""
+        self._granting_cluster_id: str | None = None
         # The grant counts as the first renewal.
         self._confirmed_renewal_sent_at: Instant | None = None
-        # Set by ``stop``, ``end`` and ``_mark_lost``. Unlike ``lost``, it doesn't follow the clock.
+        # Whether the lease was stopped, or its loss was noticed. The clock can make ``lost`` true earlier.
         self._has_ended = False
         self._end_notifier = Notifier(self._runtime)
-        # Empty until the lease is marked as lost.
-        self._loss_reason = ""
+        self._loss_reason: str | None = None
         # The previous renewal's error, unless transient. It explains a loss better than the final timeout.
         self._last_non_transient_error: RaftkvError | None = None
-        # The fencing tokens passed to ``track_lock``.
         self._tracked_fencing_tokens: frozenset[int] = frozenset()
-        # A hook that service registrations set. It is called with each renewal response, except for a renewal
-        # that was already in flight when the hook was set.
+        # Service registrations set this hook. It receives the response to each renewal sent afterwards.
         self._on_renewal: Callable[[LeaseInfo], Awaitable[None]] | None = None
 
     @property
@@ -148,16 +144,13 @@ class AsyncKeptLease(BackgroundService):
 
         Unlike ``valid_until``, this isn't affected by a loss or by ``survives_outages``.
         """
-        return (
-            0.0
-            if self._confirmed_renewal_sent_at is None
-            else self._confirmed_renewal_sent_at.adjusted_monotonic_s + self.ttl_s
-        )
+        sent_at = self._confirmed_renewal_sent_at
+        return 0.0 if sent_at is None else sent_at.adjusted_monotonic_s + self.ttl_s
 
     @property
     def why_lost(self) -> str:
         """When and why the lease was lost. Only meaningful if ``lost`` is true."""
-        if not self._loss_reason and self._has_switched_cluster:
+        if self._loss_reason is None and self._has_switched_cluster:
             return _CLUSTER_SWITCH_REASON
         return self._loss_reason or f"the lease was not renewed within its TTL of {self.ttl_s:g} s"
 
@@ -237,7 +230,7 @@ class AsyncKeptLease(BackgroundService):
         self._start_renewals(self._lease_id)
 
     async def _grant_from_known_cluster(self, timeout: Duration | None) -> tuple[int, Instant, str]:
-        """Like ``_grant``, but also return the id of the cluster that granted the lease."""
+        """Request a new lease. Return its id, when the request was sent, and the granting cluster's id."""
         cluster_tracker = self._client._cluster_tracker
         while True:
             cluster_id_before_grant = cluster_tracker.id
@@ -348,6 +341,7 @@ class AsyncKeptLease(BackgroundService):
 
     async def _attempt_renewal(self, lease_id: int, retry_state: RetryState) -> StepDelay | None:
         """Attempt a renewal, and return the delay before the next one, or None if the lease is lost."""
+        loss_reason: str | None
         loss_reason = _CLUSTER_SWITCH_REASON if self._has_switched_cluster else self._get_abandon_reason()
         if loss_reason:
             self._mark_lost(loss_reason)
@@ -383,8 +377,8 @@ class AsyncKeptLease(BackgroundService):
             await on_renewal(renewal)
         return self._next_renewal_delay()
 
-    def _find_loss_reason(self, renewal: LeaseInfo, tracked_tokens: frozenset[int]) -> str:
-        """Return why the lease counts as lost although ``renewal`` succeeded, or "" if it is valid."""
+    def _find_loss_reason(self, renewal: LeaseInfo, tracked_tokens: frozenset[int]) -> str | None:
+        """Return why the lease counts as lost although ``renewal`` succeeded, or None if it is valid."""
         if self._has_switched_cluster:
             return _CLUSTER_SWITCH_REASON
         # None if the node is too old to report the tokens.
@@ -392,7 +386,7 @@ class AsyncKeptLease(BackgroundService):
         if held_tokens is not None and not tracked_tokens.issubset(held_tokens):
             # The lease no longer holds a lock or leadership that was passed to ``track_lock``.
             return "its entry was removed by a forced release or resignation"
-        return ""
+        return None
 
     def _handle_renewal_error(self, error: RaftkvError, retry_state: RetryState) -> StepDelay:
         """Record the error unless it is transient, and return the delay before the retry."""

@@ -1,19 +1,8 @@
 """Client-side watches: streams of changes to a key, prefix or range.
 
-Changes are delivered in order and exactly once, even if nodes fail. Each change is an ``Event``. A *batch*
-is a tuple of all events of one revision. An empty batch is a progress report from the node.
-
-``AsyncWatch`` passes them through a chain of generators:
-
-1. ``stream_events`` yields raw server-sent events, grouped by revision.
-2. ``_batches_from_stream`` parses them into batches. ``start`` may prefetch the first one.
-3. ``_batches`` yields the prefetched batch, followed by the rest.
-4. ``_events`` splits the batches into single events, for ``async for`` and ``poll``. Alternatively,
-   ``_batches_marking_delivery`` passes them on whole, for ``together``.
-
-The watch's ``revision`` counts only fully delivered batches. Suppose that a transaction at revision 7 writes
-the keys a and b. After the event for a, ``revision`` is 6, so a watch that resumes from ``revision + 1``
-doesn't miss b. After the event for b, it is 7.
+Changes are delivered in order and exactly once, even if nodes fail. They arrive in batches, each with all
+events of one revision. An empty batch is a progress report from the node. The application reads either single
+events (``async for`` and ``poll``) or whole batches (``together``).
 """
 
 from __future__ import annotations
@@ -78,8 +67,7 @@ class AsyncWatch:
         )
         self._batches_from_stream = self._decode_batches(self._open_stream())
 
-        # Holds at most one batch: the first, if ``start`` has already received it.
-        self._prefetched_batches: list[tuple[Event, ...]] = []
+        self._prefetched_batch: tuple[Event, ...] | None = None
 
         # The most recently received batch. Once it is delivered, ``revision`` becomes ``_received_revision``.
         self._current_batch: tuple[Event, ...] = ()
@@ -116,12 +104,12 @@ class AsyncWatch:
         if timeout is not None:
             # Generators are lazy, so the stream that this replaces hasn't connected yet.
             self._batches_from_stream = self._decode_batches(self._open_stream(timeout=timeout))
-        self._prefetched_batches.append(await anext(self._batches_from_stream))
+        self._prefetched_batch = await anext(self._batches_from_stream)
 
     async def _decode_batches(
         self, raw_batches: AsyncGenerator[EventGroup]
     ) -> AsyncGenerator[tuple[Event, ...]]:
-        """Parse each raw batch, make it the current batch, and yield it."""
+        """Parse and yield each raw batch, after advancing ``revision`` past all earlier batches."""
         async with aclosing(raw_batches):
             async for raw_batch in raw_batches:
                 self._has_start_revision = True
@@ -143,7 +131,11 @@ class AsyncWatch:
                 yield self._current_batch
 
     def _mark_delivered(self, event_or_batch: object) -> None:
-        """Record a delivery to the application, and advance ``revision`` if it ends the current batch."""
+        """Record a delivery to the application, and advance ``revision`` if it ends the current batch.
+
+        Suppose that revision 7 writes the keys a and b. After the event for a, ``revision`` is still 6, so a
+        watch that resumes from ``revision + 1`` doesn't miss b. After the event for b, it is 7.
+        """
         batch = self._current_batch
         if not batch:
             return
@@ -158,8 +150,9 @@ class AsyncWatch:
             yield item
 
     async def _iter_batches(self) -> AsyncGenerator[tuple[Event, ...]]:
-        if self._prefetched_batches:
-            yield self._prefetched_batches.pop()
+        if (first_batch := self._prefetched_batch) is not None:
+            self._prefetched_batch = None
+            yield first_batch
         async with aclosing(self._batches_from_stream):
             async for batch in self._batches_from_stream:
                 yield batch

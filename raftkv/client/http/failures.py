@@ -1,21 +1,7 @@
-"""Error classification for retries: whether a call fails, and with which error and outcome.
+"""Decides when a client call stops retrying, and which error it raises.
 
-A *call* consists of *attempts*, each a request to one node. An error's *outcome* says whether the write was
-applied. This module does no I/O.
-
-- An error that every node would return (400, 404, 409, 412 ...) is raised immediately.
-- A response from a server other than a raftkv node (``InvalidResponse``) is a failure of that endpoint,
-  regardless of its status.
-- An error with the outcome ``applied`` is raised immediately, regardless of what other attempts reported.
-- The outcome is ``unknown`` if any node may have received the write, unless the error proves that no attempt
-  succeeded.
-
-For example, a write with an idempotency key times out on node A, and is resent to node B:
-
-- B responds with 412, a failed condition. The cluster stores that result under the idempotency key, so the
-  attempt on A can't have a different one. The write wasn't applied.
-- B responds with 413, because the body exceeds its size limit. A may have a higher limit, so the outcome is
-  unknown.
+A call may make several attempts, on different nodes. The ``outcome`` of its final error must hold for all of
+them: if any attempt may have applied the write, the outcome is unknown. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -106,7 +92,7 @@ class CallErrorTracker:
     ) -> None:
         """Record an error from ``endpoint``, or raise the call's final error if no retry can succeed."""
         if isinstance(error, InvalidResponse):
-            # Some other server, such as a proxy, responded. ``should_give_up`` decides when to stop trying.
+            # Another server, such as a proxy, responded. Whatever the status, only this endpoint has failed.
             if error.status < 500 and error.status not in _RETRYABLE_STATUSES:
                 self._non_node_statuses[endpoint] = error.status
         elif is_from_other_cluster(error):
@@ -134,8 +120,9 @@ class CallErrorTracker:
     def save_failure_summary(self, endpoints: EndpointPool, *, is_near_deadline: bool) -> None:
         """Save the endpoints' failure reasons, to report them if no node responds."""
         # An attempt just before the deadline may have simply run out of time, so keep the earlier reasons.
-        if not (is_near_deadline and self._failure_summary):
-            self._failure_summary = endpoints.failure_summary
+        if is_near_deadline and self._failure_summary:
+            return
+        self._failure_summary = endpoints.failure_summary
 
     def may_be_applied(self, inflight_count: int) -> bool:
         """Return whether a failed or still running attempt may have applied the write."""
@@ -178,8 +165,7 @@ def is_from_other_cluster(error: RaftkvError) -> bool:
 
 def is_unavailable(error: RaftkvError) -> bool:
     """Return whether the error means that the cluster was unavailable for the request."""
-    # Checking the code also matches a failed health check, which gets the code of ``InvalidResponse`` but not
-    # its type.
+    # ``InvalidResponse.code`` is also the default for responses without a code, like a failed health check.
     return isinstance(error, _UNAVAILABLE_ERRORS) or error.code == InvalidResponse.code
 
 
@@ -199,16 +185,19 @@ def _rank_error(error: RaftkvError) -> int:
 def _proves_no_attempt_succeeded(error: RaftkvError, request: Request) -> bool:
     """Return whether the error proves that no other attempt of the call succeeded.
 
-    This is true of an error from the state machine, because it is stored under the idempotency key, and every
-    attempt gets it. Other errors depend on the node's limits or version, or on timing.
+    For example, a write with an idempotency key times out on node A, and is resent to node B:
+
+    - B responds with 412, a failed condition. The state machine stores that result under the idempotency key,
+      so the attempt on A can't have a different one.
+    - B responds with 413, because the body exceeds its size limit. That proves nothing, because A may have a
+      higher limit. The same goes for errors that depend on a node's version, or on timing.
     """
     if request.idempotency_key is None:
-        # A lock request needs no key, because it would find the lock entry created by an earlier attempt.
+        # If an earlier attempt had acquired the lock, this one would have found its lock entry.
         return isinstance(error, LockHeld | NoSuchLease)
     if isinstance(error, TooManyLeases):
-        # Only a node's own check, before it proposes the write, adds this field. That error isn't stored.
-        was_rejected_before_proposal = "reserved_leases" in error.extra
-        return not was_rejected_before_proposal
+        # A node adds this field only if it rejects the write itself, before the state machine sees it.
+        return "reserved_leases" not in error.extra
     if isinstance(error, NotFound | IdempotencyKeyReleased):
         # These can occur without the write being executed.
         return False

@@ -2,19 +2,7 @@
 
 A key has three parts: a random client id, the write's sequence number, and the oldest pending number. For
 example, ``(id, 12, 10)`` means: this is write 12, and writes below 10 will never be resent. Nodes can then
-delete the keys below 10 immediately. They store numbered keys separately from other idempotency keys (see
-``state_machine/idempotency/numbered_keys.py``).
-
-A process can be cloned without knowing it, when a virtual machine's saved memory is resumed several times.
-The clones share a client id. To keep them from using the same keys, each write skips a random *gap* of
-numbers, unless another write is pending (docs/decisions, no. 121). For example, with two clones whose next
-number is 13:
-
-1. Clone A skips to 900, and sends ``(id, 900, 900)``.
-2. Clone B skips to 400. The nodes reject its write, because A has declared all numbers below 900 finished.
-3. B continues with a new client id. In general, the clone with the highest numbers keeps the old id.
-
-Cloning pauses a process, so it is suspected after every idle period of at least ``CLONE_SUSPECTED_AFTER_S``.
+delete the keys below 10 immediately (see ``state_machine/idempotency/numbered_keys.py``).
 """
 
 from __future__ import annotations
@@ -64,7 +52,16 @@ def _random_client_id() -> str:
 
 
 class IdempotencyKeyGenerator:
-    """A thread-safe generator of one client's numbered idempotency keys."""
+    """A thread-safe generator of one client's numbered idempotency keys.
+
+    Resuming a virtual machine's snapshot several times clones this process, including its client id. All that
+    a clone can notice is a pause. To keep clones from using the same keys, each write leaves a random gap in
+    the sequence, unless another write is pending (docs/decisions, no. 121). For example:
+
+    1. Clone A skips from 13 to 900, and sends ``(id, 900, 900)``.
+    2. Clone B skips to 400. The nodes reject its write, because A has released all numbers below 900.
+    3. B continues with a new client id. The clone with the highest numbers keeps the old id.
+    """
 
     def __init__(
         self,
@@ -81,7 +78,6 @@ class IdempotencyKeyGenerator:
         self._next_number = 1
         # The sequence numbers of writes that may still be retried, as an ordered set in ascending order.
         self._pending_numbers: dict[int, None] = {}
-        # When suspected cloning last caused a switch to a new client id.
         self._last_id_reset_at_s = -inf
         # The lock is reentrant, because a signal handler may write, too.
         self._lock = create_native_lock()
@@ -103,19 +99,16 @@ class IdempotencyKeyGenerator:
             self._last_used_at_s = now_s
             may_be_cloned = idle_s >= CLONE_SUSPECTED_AFTER_S
 
+            needs_new_id = False
             if not self._pending_numbers:
-                gap = self._draw_gap()
-                if not may_be_cloned:
-                    gap %= _MAX_SHORT_GAP
-                self._next_number += gap
-                needs_new_id = False
+                long_gap = self._draw_gap()
+                self._next_number += long_gap if may_be_cloned else long_gap % _MAX_SHORT_GAP
             elif may_be_cloned and abs(now_s - self._last_id_reset_at_s) >= _MIN_ID_RESET_INTERVAL_S:
                 # Numbers can't be skipped while a write is pending, so only a new id keeps clones apart.
                 self._last_id_reset_at_s = now_s
                 needs_new_id = True
             else:
-                # Nodes limit the distance from the oldest pending number to the newest. The limit can be
-                # reached if one write hangs while thousands overtake it.
+                # If one write hangs while thousands overtake it, the window outgrows the nodes' limit.
                 oldest_pending = next(iter(self._pending_numbers))
                 needs_new_id = self._next_number - oldest_pending >= MAX_SEQ_WINDOW
 

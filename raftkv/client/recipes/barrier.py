@@ -61,8 +61,8 @@ class _BarrierState:
         breaks = (*self.breaks, (self.round, reason))
         return _BarrierState(self.parties, self.round + 1, breaks=breaks[-_MAX_RECORDED_BREAKS:])
 
-    def get_break_reason(self, round_number: int) -> str:
-        """Return why a finished round was broken, or "" if it was passed.
+    def get_break_reason(self, round_number: int) -> str | None:
+        """Return why a finished round was broken, or None if it was passed.
 
         A round that is too old to be covered by ``breaks`` counts as broken.
         """
@@ -70,7 +70,7 @@ class _BarrierState:
             oldest_recorded_round, _ = self.breaks[0]
             if round_number < oldest_recorded_round:
                 return "this party was away for so long that the others have gone on without it"
-        return dict(self.breaks).get(round_number, "")
+        return dict(self.breaks).get(round_number)
 
     @staticmethod
     def parse(value: bytes) -> _BarrierState:
@@ -238,11 +238,11 @@ class AsyncBarrier:
                 snapshot = await self._read_snapshot()
                 if lease_id not in snapshot.state.members:
                     break
-                others = tuple(member for member in snapshot.state.members if member != self._kept_lease.id)
+                others = tuple(member for member in snapshot.state.members if member != lease_id)
                 await self._compare_and_set_state(
                     snapshot,
                     replace(snapshot.state, members=others),
-                    Delete(self._party_key(self._kept_lease.id)),
+                    Delete(self._party_key(lease_id)),
                 )
         await self._release_lease()
 

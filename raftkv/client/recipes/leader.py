@@ -58,9 +58,9 @@ async def campaign_until_stopped(
         try:
             await _run_campaign_loop(runtime, activity, leadership, work, retry_state)
         except RaftkvError as error:
-            # The async client (no threads) also logs the error, because an asyncio task's exception goes
-            # unnoticed until the task is awaited.
-            if not runtime.has_threads:
+            is_async_client = not runtime.has_threads
+            if is_async_client:
+                # An asyncio task's exception goes unnoticed until the task is awaited.
                 logger.error("The campaign for %s has ended: %s", leadership, error)
             raise
 
@@ -81,15 +81,13 @@ async def _run_campaign_loop(
                 logger.info("Acquired %s, with fencing token %d", leadership, leadership.fencing_token)
                 started_at_s = runtime.time()
                 failure = await work(leadership, retry_state)
-                has_run_long = runtime.time() - started_at_s > _HEALTHY_AFTER_S
+                work_duration_s = runtime.time() - started_at_s
                 if isinstance(failure, ActivityStopped):
                     raise failure
-                if failure is None:
+                if failure is None or work_duration_s > _HEALTHY_AFTER_S:
                     failure_count = 0
-                    delay_s = _MIN_CAMPAIGN_DELAY_S
-                else:
-                    if has_run_long:
-                        failure_count = 0
+                delay_s = _MIN_CAMPAIGN_DELAY_S
+                if failure is not None:
                     failure_count += 1
                     delay_s = compute_backoff_s(failure_count, initial_s=_INITIAL_FAILURE_BACKOFF_S)
                     logger.error("The work for %s has failed: %r", leadership, failure, exc_info=failure)
@@ -112,21 +110,20 @@ async def run_as_leader(
 ) -> None:
     """Call ``function`` whenever this process is the leader, until a graceful shutdown.
 
-    The function receives the leadership, and an event that is set when the function should return. It is
-    *overdue* once it has run for ``time_limit``, or for ``grace`` after a shutdown began. An overdue
-    coroutine is cancelled, but a blocking function can only be signaled through the event.
+    The function receives the leadership, and an event that is set when the function should return. After
+    ``time_limit``, or ``grace`` after a shutdown began, a coroutine is cancelled. A blocking function can
+    only be signaled through the event.
     """
     runtime = lifecycle.runtime
     time_limit_s = parse_time_limit_s(time_limit)
 
-    async def work(
+    async def call_function_once(
         activity: StoppableActivity, leadership: AsyncLeadership, retry_state: RetryState
     ) -> BaseException | None:
-        """Run ``function`` once, and return its exception, if any (see ``LeaderWork``)."""
         retry_state.record_success()
         stop_event = threading.Event() if runtime.has_threads else runtime.create_event()
 
-        async def signal_on_loss_or_shutdown() -> None:
+        async def signal_on_leadership_loss_or_shutdown() -> None:
             with suppress(ActivityStopped):
                 await activity.wait_unless_stopped(leadership.wait_lost)
             stop_event.set()
@@ -137,7 +134,7 @@ async def run_as_leader(
                 "This process keeps %s until its function returns, although %s", leadership, reason
             )
 
-        signal_task = runtime.spawn(signal_on_loss_or_shutdown())
+        signal_task = runtime.spawn(signal_on_leadership_loss_or_shutdown())
         try:
             return await activity.run_user_function(
                 partial(function, leadership, stop_event), time_limit_s=time_limit_s, on_overdue=on_overdue
@@ -146,7 +143,7 @@ async def run_as_leader(
             runtime.cancel(signal_task)
 
     with lifecycle.track_activity(grace) as activity:
-        await campaign_until_stopped(runtime, activity, leadership, partial(work, activity))
+        await campaign_until_stopped(runtime, activity, leadership, partial(call_function_once, activity))
 
 
 def reject_coroutine_result(result: object) -> None:
@@ -158,8 +155,9 @@ def reject_coroutine_result(result: object) -> None:
 
 def accepts_argument_count(function: Callable[..., object], count: int) -> bool:
     """Return whether ``function`` can be called with ``count`` positional arguments."""
+    dummy_arguments = [None] * count
     try:
-        get_signature(function).bind(*range(count))
+        get_signature(function).bind(*dummy_arguments)
     except TypeError:
         return False
     return True

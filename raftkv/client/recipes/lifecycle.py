@@ -1,24 +1,12 @@
-"""Graceful shutdown and time limits for a client's long-running activities.
+"""Graceful shutdown and time limits for a client's workers, schedules and other long-running activities.
 
-An *activity*, such as a queue worker, a schedule or an election campaign, is a ``StoppableActivity`` that is
-registered with the client's ``ClientLifecycle``. It alternates between two states:
+``ClientLifecycle`` tracks the activities. A client waits for them before it closes its connections, so that
+they can release their resources. Each ``StoppableActivity`` alternates between two states:
 
-- Waiting for work, in ``wait_unless_stopped``. A graceful shutdown ends the wait immediately.
-- Running the user's function, in ``run_user_function``. A graceful shutdown gives it a grace period to
-  finish.
+- Waiting for work, in ``wait_unless_stopped``. A shutdown ends the wait immediately.
+- Running the user's function, in ``run_user_function``. A shutdown gives it a grace period to finish.
 
-Work is *overdue* once it has exceeded its time limit or the grace period. This code also serves the blocking
-client (``runtime.has_threads``), whose tasks run in threads.
-
-Invariants:
-
-- ``stop`` never blocks, locks or logs, so any thread or signal handler may call it.
-- SIGTERM stops only *main loops*: activities that a program runs until it exits, such as workers. If it also
-  ended a loop over a watch, a program waiting there would continue as if the awaited change had happened.
-- Before closing its connections, a client waits for its activities, so that they can release their resources.
-  ``wait_for_activities`` describes the limits of that wait.
-- A failure of the user's function never ends an activity.
-- A blocking function is never abandoned. It is signaled to return, and ``run_user_function`` waits for it.
+This code also serves the blocking client (``runtime.has_threads``), whose tasks run in threads.
 """
 
 from __future__ import annotations
@@ -43,7 +31,7 @@ from typing import TypeVar
 from raftkv.base.durations import Duration, to_timeout_s
 from raftkv.client.atomic import AtomicCounter
 from raftkv.client.forks import register_fork_listener
-from raftkv.client.runtime.interface import Notifier, Runtime, Task, expire_now
+from raftkv.client.runtime.interface import Notifier, Runtime, Task, Timeout, expire_now
 from raftkv.client.runtime.release_timeout import ReleaseTimeoutPolicy
 from raftkv.client.runtime.sigterm import stop_on_sigterm
 
@@ -68,18 +56,22 @@ class TimeLimitExceeded(TimeoutError):
     """The user's function didn't return within its time limit."""
 
 
+# Work is overdue once it has exceeded the grace period or its time limit.
 OverdueReason = ActivityStopped | TimeLimitExceeded
 OverdueCallback = Callable[[OverdueReason], Awaitable[object]]
 
 
 class ClientLifecycle:
-    """Tracks the running activities of one client, and stops them on shutdown."""
+    """Tracks the running activities of one client, and stops them on shutdown.
+
+    ``stop`` ends all activities. SIGTERM ends only the main loops, such as workers, which a program runs
+    until it exits. If it also ended a loop over a watch, a program waiting there would continue as if the
+    awaited change had happened.
+    """
 
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime
-        # Whether the main loops must stop. Set by both SIGTERM and ``stop``.
         self.is_stopping = False
-        # Whether all other activities must stop too. Set only by ``stop``.
         self._is_stopping_all = False
         # The running activities, each mapped to whether it is a main loop. Other threads may modify this dict
         # and ``stop`` can't take a lock, so always iterate over a copy.
@@ -169,7 +161,10 @@ class ClientLifecycle:
                 yield item
 
     def stop(self) -> None:
-        """Start the graceful shutdown of all activities, including any that start later."""
+        """Start the graceful shutdown of all activities, including any that start later.
+
+        This never blocks, locks or logs, so any thread or signal handler may call it.
+        """
         self._is_stopping_all = True
         self._stop_main_loops()
         for activity in self._activities.copy():
@@ -184,7 +179,6 @@ class ClientLifecycle:
 
     @property
     def has_running_activities(self) -> bool:
-        """Whether any activity is still running."""
         return bool(self._activities)
 
     @property
@@ -220,12 +214,7 @@ class ClientLifecycle:
 
 
 class _MonitoredWork:
-    """The state of the uncancellable work in one ``StoppableActivity.monitor_deadline`` block.
-
-    Two tasks race to call ``try_claim_outcome``: the working task when it leaves the block, and the
-    activity's monitor task at the deadline. If the working task wins, the work finished in time. Otherwise it
-    is overdue.
-    """
+    """Uncancellable work in a ``StoppableActivity.monitor_deadline`` block."""
 
     def __init__(self, on_overdue: OverdueCallback | None, time_limit_s: float | None, now: float) -> None:
         self.on_overdue = on_overdue
@@ -233,14 +222,18 @@ class _MonitoredWork:
         self.time_limit_deadline = now + self.time_limit_s
         self.overdue_reason: OverdueReason | None = None
 
-        # Set by the monitor task after the deadline, once any call to ``on_overdue`` has ended.
+        # Set by the watchdog after the deadline, once any call to ``on_overdue`` has ended.
         self.is_monitoring_done = False
-        # Used as a test-and-set flag.
-        self._outcome_claims_left = AtomicCounter(1)
+        # A test-and-set flag: 1 until the work is marked as either finished or overdue.
+        self._undecided = AtomicCounter(1)
 
-    def try_claim_outcome(self) -> bool:
-        """Return True for the first caller only."""
-        return self._outcome_claims_left.try_decrement()
+    def try_mark_finished(self) -> bool:
+        """Return False if the work was marked overdue first."""
+        return self._undecided.try_decrement()
+
+    def try_mark_overdue(self) -> bool:
+        """Return False if the work was marked finished first."""
+        return self._undecided.try_decrement()
 
 
 class StoppableActivity:
@@ -262,9 +255,7 @@ class StoppableActivity:
         self._start_grace_period_threadsafe = runtime.make_threadsafe(self._start_grace_period)
         self._is_finished = False
 
-        # A single task monitors all ``monitor_deadline`` blocks, and isn't woken when one finishes. For
-        # example, with a time limit of 60 s and many short jobs, it wakes about once a minute, and then
-        # sleeps until the latest job's deadline.
+        # One watchdog task serves all ``monitor_deadline`` blocks.
         self._monitor_task: Task[None] | None = None
         self._latest_work: _MonitoredWork | None = None
         self._monitor_wakes_at_s = inf
@@ -276,7 +267,7 @@ class StoppableActivity:
             self._start_grace_period_threadsafe()
 
     def mark_finished(self) -> None:
-        """Mark the activity as finished, so that its monitor task, if any, exits."""
+        """Mark the activity as finished, so that its watchdog task, if any, exits."""
         self._is_finished = True
         self.changed.notify()
 
@@ -296,18 +287,23 @@ class StoppableActivity:
         """
 
         def get_earliest_deadline() -> float:
-            # An unlimited grace period must not make the timeout unlimited too.
-            return self._grace_deadline if self._grace_deadline < inf else -inf
+            # Without a grace deadline, only ``RELEASE_TIMEOUT_S`` applies: the timeout is never unlimited.
+            return -inf if self._grace_deadline == inf else self._grace_deadline
 
         return self._release_timeout_policy.timeout_on_shutdown(get_min_deadline=get_earliest_deadline)
 
     async def wait_unless_stopped(self, wait: Callable[[], Awaitable[T]]) -> T:
         """Await ``wait()`` in this task. On shutdown, cancel the wait and raise ``ActivityStopped``."""
-        cancel_scope = None
+        cancel_scope: Timeout | None = None
+
+        def cancel_if_stopping() -> None:
+            if self.is_stopping and cancel_scope is not None:
+                expire_now(cancel_scope)
+
         try:
-            # A timeout without a deadline is a cancel scope: on a stop, ``expire_now`` cancels the block.
+            # This timeout has no deadline, so only ``expire_now`` triggers it.
             async with self._runtime.timeout(None) as cancel_scope:
-                with self.changed.subscribe(lambda: expire_now(cancel_scope) if self.is_stopping else None):
+                with self.changed.subscribe(cancel_if_stopping):
                     if not self.is_stopping:
                         return await wait()
         except TimeoutError:
@@ -326,33 +322,34 @@ class StoppableActivity:
         time_limit_s: float | None = None,
         on_overdue: OverdueCallback | None = None,
     ) -> BaseException | None:
-        """Run the user's function, and return None on success, or an error for the caller to log and record.
+        """Run the user's function, and return its error or None, so that a failure never ends the activity.
 
-        The error is the function's own exception, ``TimeLimitExceeded``, or ``ActivityStopped`` if the grace
-        period expired.
-
-        An overdue coroutine is cancelled. A blocking function can't be cancelled, so ``on_overdue`` is called
-        with the reason in another thread, and that reason becomes the result once the function returns.
+        If the function is overdue, the error is an ``OverdueReason``, and a coroutine is cancelled. A
+        blocking function is never abandoned: ``on_overdue`` runs in another thread to signal it to return,
+        and this method waits until it does.
 
         Only exceptions that end the activity are raised: its cancellation, Ctrl-C, ``SystemExit`` in the main
         thread, or a ``TypeError`` if the function returns no awaitable.
         """
-        runtime = self._runtime
-        if runtime.has_threads:
-            async with self.monitor_deadline(on_overdue, time_limit_s) as work:
-                error = await _capture_error(function)
-            return work.overdue_reason or error
+        if not self._runtime.has_threads:
+            return await self._run_and_cancel_if_overdue(function, time_limit_s)
+        async with self.monitor_deadline(on_overdue, time_limit_s) as work:
+            error = await _capture_error(function)
+        return work.overdue_reason or error
 
+    async def _run_and_cancel_if_overdue(
+        self, function: Callable[[], Awaitable[object]], time_limit_s: float | None
+    ) -> BaseException | None:
         # Use a separate task, because a CancelledError from the function would otherwise be indistinguishable
         # from the cancellation of the activity.
-        task = runtime.spawn(_capture_error_or_system_exit(function))
+        task = self._runtime.spawn(_capture_error_or_system_exit(function))
         task.add_done_callback(self.changed.notify)
         self.user_function_tasks.add(task)
         try:
             overdue_reason = await self._wait_done_or_overdue(task.done, time_limit_s)
         finally:
             if not task.done():
-                await runtime.cancel_and_wait(task)
+                await self._runtime.cancel_and_wait(task)
             self.user_function_tasks.discard(task)
         error = None if task.cancelled() else task.result()
         if error is not None and not is_user_function_failure(error):
@@ -383,17 +380,17 @@ class StoppableActivity:
             yield work
         finally:
             self.user_function_tasks.discard(working_task)
-            finished_in_time = work.try_claim_outcome()
+            finished_in_time = work.try_mark_finished()
         if not finished_in_time:
             await self.changed.wait_until(lambda: work.is_monitoring_done)
 
     def _start_monitoring(self, work: _MonitoredWork) -> None:
-        # Publish the work before reading ``_monitor_wakes_at_s``. Then either the monitor sees the new work,
-        # or this method sees the monitor's wake-up time.
+        # Publish the work before reading ``_monitor_wakes_at_s``. Then either the watchdog sees the new work,
+        # or this method sees the watchdog's wake-up time.
         self._latest_work = work
-        monitor = self._monitor_task
-        # A monitor from before a fork, or from an earlier event loop, must be replaced too.
-        if monitor is None or monitor.done() or not self._runtime.owns_task(monitor):
+        watchdog = self._monitor_task
+        # A watchdog from before a fork, or from an earlier event loop, must be replaced too.
+        if watchdog is None or watchdog.done() or not self._runtime.owns_task(watchdog):
             self._monitor_task = self._runtime.spawn(self._run_monitor())
         elif self._get_overdue_at_s(work) < self._monitor_wakes_at_s:
             self.changed.notify()
@@ -405,7 +402,10 @@ class StoppableActivity:
         return min(work.time_limit_deadline, self._grace_deadline)
 
     async def _run_monitor(self) -> None:
-        """Repeatedly sleep until the latest work's deadline and check it, until the activity finishes."""
+        """Repeatedly sleep until the latest work's deadline and check it, until the activity finishes.
+
+        Finished work doesn't wake this task, so many short jobs cost about one wake-up per time limit.
+        """
 
         def should_wake_early() -> bool:
             return self._is_finished or self._get_overdue_at_s(self._latest_work) < self._monitor_wakes_at_s
@@ -420,7 +420,7 @@ class StoppableActivity:
 
     async def _report_overdue_unless_finished(self, work: _MonitoredWork) -> None:
         try:
-            if work.try_claim_outcome():
+            if work.try_mark_overdue():
                 reason = self._make_overdue_error(work.time_limit_deadline, work.time_limit_s)
                 work.overdue_reason = reason
                 if work.on_overdue is not None:
@@ -437,8 +437,8 @@ class StoppableActivity:
         time_limit_deadline = inf if time_limit_s is None else clock() + time_limit_s
         # Wait in two stages, because the grace deadline is only known once a shutdown starts.
         await self.changed.wait_until(lambda: is_done() or self._grace_deadline < inf, time_limit_s)
-        overdue_at_s = min(time_limit_deadline, self._grace_deadline)
-        if await self.changed.wait_until(is_done, max(0.0, overdue_at_s - clock())):
+        deadline = min(time_limit_deadline, self._grace_deadline)
+        if await self.changed.wait_until(is_done, max(0.0, deadline - clock())):
             return None
         return self._make_overdue_error(time_limit_deadline, time_limit_s)
 

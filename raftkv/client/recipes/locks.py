@@ -1,8 +1,6 @@
 """Distributed locks, semaphores and leader elections.
 
-Each holder or waiter has a *lock entry*: a key in the lock's queue, attached to a lease that is renewed in
-the background. To save a request, an acquisition may use a *spare lease*, which was granted in advance when
-the lock was last released (``spare_leases.py``).
+Each holder or waiter has an entry in the lock's queue: a key whose lease is renewed in the background.
 
 Pitfall: a process that was paused may believe that it still holds a lock that has expired. To guard against
 this, pass the ``fencing_token`` to the protected resource, and have the resource reject tokens below the
@@ -61,25 +59,23 @@ class BaseLock:
         self._sharing_fields = sharing or {}
         self._executor = executor
         self._lease_client = lease_client
-        # Using a spare lease appends a random suffix to the entry's value. A value that the user supplied
-        # must stay unchanged, so such a lock uses no spare leases.
+        # Leases granted in advance, which save a request. Using one changes the entry's value (see
+        # ``_build_entry_value``), so they can't be combined with a custom value.
         self._spare_pool = spare_pool if value is None else None
         self._ttl = ttl
         self._wait_s = to_timeout_s(wait)
-        # None stands for the default value, ``describe_process()``.
         self._entry_value = None if value is None else encode_value(value)
-        # The lease, which is kept alive in the background, is set from the start of an acquisition. The token
-        # is set only once the acquisition has succeeded.
+        # Set by ``leader.campaign_until_stopped``, and shared by all acquisitions of one campaign.
+        self._campaign_retry_state: RetryState | None = None
+
+        # The lease is set when an acquisition starts, and the token and the key when it succeeds.
         self._kept_lease: AsyncKeptLease | None = None
         self._fencing_token: int | None = None
-        # Set by ``leader.campaign_until_stopped``, so that all acquisitions of one campaign share a retry
-        # state.
-        self._campaign_retry_state: RetryState | None = None
         self._entry_key = b""
         # Why the lock was last lost, or "" if it wasn't.
         self._loss_reason = ""
         # A timeout without a deadline around the user's ``async with`` block. Expiring it cancels the block.
-        self._cancel_scope: AbstractAsyncContextManager[Timeout] | None = None
+        self._timeout_context: AbstractAsyncContextManager[Timeout] | None = None
 
     @property
     def fencing_token(self) -> int:
@@ -239,14 +235,9 @@ class BaseLock:
         )
         try:
             await lease.start(timeout=timeout)
-            # The cluster has granted a lease, so it is reachable. From now on, retry transient errors, even
-            # though the acquisition hasn't succeeded yet.
+            # The cluster has granted a lease, so it is reachable. From now on, retry transient errors.
             retry_state.should_retry_at_startup = True
-            value = describe_process() if self._entry_value is None else self._entry_value
-            if spare is not None:
-                # Processes cloned from a memory snapshot, for example of a VM, share their spare leases. The
-                # random suffix identifies which process created the entry.
-                value += f" ({secrets.token_hex(6)})".encode()
+            value = self._build_entry_value(uses_spare_lease=spare is not None)
             path = build_path(self._resource_path, self.name)
             fields = {**encode_bytes_field("value", value), **self._sharing_fields}
             entry = await run_unless_lease_lost(
@@ -272,6 +263,14 @@ class BaseLock:
             raise
         return self._fencing_token
 
+    def _build_entry_value(self, *, uses_spare_lease: bool) -> bytes:
+        value = describe_process() if self._entry_value is None else self._entry_value
+        if uses_spare_lease:
+            # Processes cloned from a memory snapshot, for example of a VM, share their spare leases. The
+            # random suffix identifies which process created the entry.
+            value += f" ({secrets.token_hex(6)})".encode()
+        return value
+
     async def release(self, *, timeout: Duration | None = None) -> None:
         """Release the lock. If no node responds, the lock is released when the TTL expires.
 
@@ -289,9 +288,9 @@ class BaseLock:
         # Only the async client (no threads) cancels the block when the lock is lost. Blocking code can't be
         # interrupted.
         if not runtime.has_threads:
-            cancel_scope = self._cancel_scope = runtime.timeout(None)
-            block_timeout = await cancel_scope.__aenter__()
-            runtime.spawn(self._cancel_block_when_lost(cancel_scope, block_timeout))
+            timeout_context = self._timeout_context = runtime.timeout(None)
+            timeout = await timeout_context.__aenter__()
+            runtime.spawn(self._cancel_block_when_lost(timeout_context, timeout))
         return self
 
     async def __aexit__(
@@ -301,12 +300,12 @@ class BaseLock:
         traceback: TracebackType | None,
     ) -> None:
         """Release the lock. Raise ``LockLost`` if it was lost, unless the block raised another error."""
-        cancel_scope, self._cancel_scope = self._cancel_scope, None
+        timeout_context, self._timeout_context = self._timeout_context, None
         was_lost = self.lost
         has_block_failed = error is not None
-        if cancel_scope is not None:
+        if timeout_context is not None:
             try:
-                await cancel_scope.__aexit__(exc_type, error, traceback)
+                await timeout_context.__aexit__(exc_type, error, traceback)
             except TimeoutError:
                 # The block didn't fail: it was cancelled by ``_cancel_block_when_lost``.
                 has_block_failed = False
@@ -315,12 +314,13 @@ class BaseLock:
             raise LockLost(f"{self} was lost before its block ended: {self._loss_reason}")
 
     async def _cancel_block_when_lost(
-        self, cancel_scope: AbstractAsyncContextManager[Timeout], block_timeout: Timeout
+        self, timeout_context: AbstractAsyncContextManager[Timeout], timeout: Timeout
     ) -> None:
         await self.wait_lost()
+        is_still_in_block = self._timeout_context is timeout_context
         # The wait also ends when the lock is released, which must not cancel the block.
-        if self._cancel_scope is cancel_scope and self._kept_lease is not None and self._kept_lease.lost:
-            expire_now(block_timeout)
+        if is_still_in_block and self._kept_lease is not None and self._kept_lease.lost:
+            expire_now(timeout)
 
 
 def describe_process() -> bytes:

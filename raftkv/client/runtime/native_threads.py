@@ -1,14 +1,7 @@
 """Starts and stops the threads of ``ThreadRuntime``, which are native OS threads even under gevent.
 
 Without gevent, they are ordinary daemon threads. With gevent, each thread needs its own gevent event loop,
-and belongs to a ``NativeThreadPool``. Such a thread:
-
-1. creates its event loop;
-2. runs functions from its own *work queue*, until the pool shuts down and sends it None;
-3. waits briefly for the client's sockets to close, because closing them needs the event loop;
-4. destroys its event loop.
-
-Python must not shut down during steps 3 and 4, so an exit handler waits for them.
+and belongs to a ``NativeThreadPool``.
 """
 
 from __future__ import annotations
@@ -20,7 +13,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol
+from typing import Protocol
 from weakref import WeakSet
 
 from raftkv.client.forks import register_fork_callback
@@ -41,11 +34,18 @@ class StoppableRuntime(Protocol):
     def join(self) -> None: ...
 
 
+class _PoolThread:
+    """A handle for a thread that calls the functions in its ``work_queue``. None tells it to exit."""
+
+    def __init__(self) -> None:
+        self.work_queue = get_unpatched("queue", "SimpleQueue")()
+
+
 _runtimes: WeakSet[StoppableRuntime] = WeakSet()
 
-# The work queues of the threads that were told to exit, but haven't destroyed their event loops yet.
-_exiting_thread_queues: set[object] = set()
-register_fork_callback(_exiting_thread_queues.clear)
+# Pool threads that were told to exit. Python must not shut down until they have destroyed their event loops.
+_exiting_threads: set[object] = set()
+register_fork_callback(_exiting_threads.clear)
 
 
 def start_thread(run: Callable[[], object]) -> None:
@@ -89,20 +89,19 @@ def _ensure_gevent_loop() -> None:
 def _run_with_gevent_loop(thread_main: Callable[[], object]) -> None:
     """Call ``thread_main`` with a gevent event loop for this thread, and destroy the loop afterwards.
 
-    A pool thread's ``thread_main`` returns its work queue. Removing that from ``_exiting_thread_queues``
-    tells the exit handler that the thread has finished. Any other return value has no effect.
+    If ``thread_main`` returns a ``_PoolThread``, that thread then counts as having exited.
     """
     _ensure_gevent_loop()
-    work_queue = None
+    pool_thread = None
     try:
-        work_queue = thread_main()
+        pool_thread = thread_main()
     finally:
         try:
             # gevent doesn't close an event loop's file descriptors automatically.
             if get_gevent_monkey().is_anything_patched():
                 sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
         finally:
-            _exiting_thread_queues.discard(work_queue)
+            _exiting_threads.discard(pool_thread)
 
 
 class NativeThreadPool:
@@ -113,21 +112,20 @@ class NativeThreadPool:
     """
 
     def __init__(self) -> None:
-        # Each thread is represented by its work queue.
-        self._idle_thread_queues: list[Any] = []
-        self._all_thread_queues: set[Any] = set()
+        self._idle_threads: list[_PoolThread] = []
+        self._all_threads: set[_PoolThread] = set()
         # None until ``shutdown`` is called.
         self._are_sockets_closed: Callable[[], bool] | None = None
 
     def submit(self, function: Callable[[], object]) -> None:
         """Call ``function`` in an idle thread, or in a new thread if none is idle."""
         try:
-            work_queue = self._idle_thread_queues.pop()
+            thread = self._idle_threads.pop()
         except IndexError:
-            work_queue = get_unpatched("queue", "SimpleQueue")()
-            start_thread(partial(self._run_worker, work_queue))
-            self._all_thread_queues.add(work_queue)
-        work_queue.put(function)
+            thread = _PoolThread()
+            start_thread(partial(self._run_worker, thread))
+            self._all_threads.add(thread)
+        thread.work_queue.put(function)
 
     def shutdown(self, are_sockets_closed: Callable[[], bool]) -> None:
         """Make each thread exit once it is idle, after waiting briefly for ``are_sockets_closed``."""
@@ -137,32 +135,33 @@ class NativeThreadPool:
     @property
     def is_terminated(self) -> bool:
         """Whether all of this pool's threads have exited, and no thread of any pool is still exiting."""
-        return not self._all_thread_queues and not _exiting_thread_queues
+        return not self._all_threads and not _exiting_threads
 
     def _stop_idle_threads(self) -> None:
         # Pop until the list is empty. Checking its length first would race with other threads.
         with suppress(IndexError):
             while True:
-                work_queue = self._idle_thread_queues.pop()
-                _exiting_thread_queues.add(work_queue)
-                self._all_thread_queues.discard(work_queue)
-                work_queue.put(None)
+                thread = self._idle_threads.pop()
+                _exiting_threads.add(thread)
+                self._all_threads.discard(thread)
+                thread.work_queue.put(None)
 
-    def _run_worker(self, work_queue: Any) -> object:
-        """Run queued functions until None arrives. Return the queue, for ``_run_with_gevent_loop``."""
-        while (function := work_queue.get()) is not None:
+    def _run_worker(self, thread: _PoolThread) -> _PoolThread:
+        """Run queued functions until told to exit. Return ``thread``, for ``_run_with_gevent_loop``."""
+        while (function := thread.work_queue.get()) is not None:
             # gevent may have patched the program since the thread started.
             _ensure_gevent_loop()
             function()
             # The function refers to its client, which an idle thread must not keep alive.
             del function
-            self._idle_thread_queues.append(work_queue)
+            self._idle_threads.append(thread)
             is_shutting_down = self._are_sockets_closed is not None
             if is_shutting_down:
                 self._stop_idle_threads()
+        # Closing the client's sockets needs this thread's event loop.
         assert self._are_sockets_closed is not None
         poll_until(self._are_sockets_closed, time.monotonic() + _EXIT_TIMEOUT_S)
-        return work_queue
+        return thread
 
 
 def poll_until(condition: Callable[[], bool], deadline: float) -> None:
@@ -189,4 +188,4 @@ def _stop_gevent_tasks_at_exit() -> None:
         runtime.interrupt_tasks()
     for runtime in runtimes:
         runtime.join()
-    poll_until(lambda: not _exiting_thread_queues, time.monotonic() + _EXIT_TIMEOUT_S)
+    poll_until(lambda: not _exiting_threads, time.monotonic() + _EXIT_TIMEOUT_S)

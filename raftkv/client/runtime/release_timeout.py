@@ -56,11 +56,10 @@ class ReleaseTimeoutPolicy:
     async def timeout_on_shutdown(
         self, get_min_deadline: Callable[[], float] = lambda: -inf
     ) -> AsyncIterator[None]:
-        """Apply a timeout to the block's requests once the client is shutting down.
+        """Raise ``Unreachable`` if the block runs for more than ``RELEASE_TIMEOUT_S`` during shutdown.
 
-        The block then raises ``Unreachable`` after ``RELEASE_TIMEOUT_S``. Consecutive failing blocks share
-        one timeout. ``get_min_deadline`` can extend the timeout: it returns the earliest allowed deadline,
-        such as the end of a grace period.
+        Consecutive failing blocks share one timeout. It never expires before the time that
+        ``get_min_deadline`` returns, such as the end of a grace period.
         """
         # None until the client starts to shut down.
         timeout_started_at_s: float | None = None

@@ -9,8 +9,8 @@ from contextlib import contextmanager, suppress
 
 from raftkv.client.runtime.interface import Runtime
 
-# How long an event loop may keep running after SIGTERM has stopped the client's *activities*: its
-# long-running loops, such as queue workers. SIGTERM is then raised again, and terminates the process.
+# How long an event loop may keep running after SIGTERM has stopped the client's tasks, such as queue workers.
+# SIGTERM is then raised again, and terminates the process.
 LINGER_S = 5.0
 
 
@@ -23,7 +23,7 @@ class _SigtermHandler:
         self._installer_pid = os.getpid()
 
     def __call__(self, *_: object) -> None:
-        # A child forked by C code inherits the handler but not the activities, so use the default action.
+        # A child forked by C code inherits the handler but not the tasks, so use the default action.
         if self.is_inherited:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             _raise_sigterm()
@@ -64,7 +64,7 @@ def stop_on_sigterm(runtime: Runtime, stop: Callable[[], None]) -> Iterator[None
             with suppress(ValueError, RuntimeError):
                 signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
-                # Raise the signal again later, because the activities may have been background tasks of a
+                # Raise the signal again later, because the stopped tasks may have run in the background of a
                 # program that relies on SIGTERM to terminate.
                 uses_event_loop = not runtime.has_threads
                 if handler.has_received_signal and uses_event_loop:

@@ -1,8 +1,6 @@
 """Blocking wrappers for locks, leader elections and automatically renewed leases.
 
-Each wraps an async object, ``_inner``. A ``with`` block, or a method marked ``starts=True``, binds the
-wrapper to the current process. In a forked child, the lock or lease then counts as lost, and ``_inner``
-raises ``_fork_error_type``. ``_inner_unchecked`` skips that check.
+A lock or lease belongs to the process that acquired it. In a forked child, it counts as lost.
 """
 
 from __future__ import annotations

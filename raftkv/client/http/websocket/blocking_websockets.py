@@ -1,4 +1,4 @@
-"""The WebSocket pool of the blocking client. A *call* is one request and its response on a WebSocket.
+"""The blocking client's pool of WebSockets, which carry API calls with less CPU time than REST.
 
 - Each call has exclusive use of a socket, so no thread ever reads another thread's response.
 - Opening a socket needs no background thread: one call sends the handshake on an idle REST connection, and a
@@ -46,7 +46,7 @@ _RECENTLY_USED_S = 0.0005
 
 
 class _SocketFreeList:
-    """The sockets that aren't carrying a call. Once ``is_retired`` is set, returned sockets are closed."""
+    """The sockets that aren't carrying a call. Once the pool is retired, returned sockets are closed."""
 
     def __init__(self) -> None:
         self.idle: list[_BlockingWebSocket] = []
@@ -59,7 +59,7 @@ class _SocketFreeList:
         else:
             self.opening.append(socket)
 
-        # Check after appending, because another thread may be retiring the list concurrently.
+        # Check after appending, because another thread may be retiring the pool concurrently.
         if self.is_retired:
             self.abort_all()
 
@@ -72,7 +72,7 @@ class _SocketFreeList:
 
 
 class _BlockingWebSocket:
-    """A WebSocket that carries one call at a time, and also serves as that call's ``WebSocketCall``."""
+    """A WebSocket that carries one call at a time. It implements ``WebSocketCall`` for its current call."""
 
     # Required by ``WebSocketCall``. Always true, because ``send`` doesn't queue calls.
     was_sent = True
@@ -107,13 +107,12 @@ class _BlockingWebSocket:
     async def wait(self, until: float = inf) -> None:
         """Block until the call finishes, or until the ``time.monotonic()`` value ``until``.
 
-        This never suspends. It is a coroutine only because both clients share the calling code.
+        This never suspends. It is a coroutine only because the async client shares the calling code.
         """
         waiter = current_waiter.get()
         while self.result is None and time.monotonic() < until:
-            # ``check_interrupts`` raises on a timeout or cancellation, and otherwise returns how long this
-            # thread may block.
-            self._receive_and_process(min(waiter.check_interrupts(), WAIT_RESOLUTION_S))
+            max_block_s = waiter.check_interrupts()  # raises on a timeout or cancellation
+            self._receive_and_process(min(max_block_s, WAIT_RESOLUTION_S))
 
     def close(self) -> None:
         """Finish the call, and return the socket to the free list if it is reusable.
@@ -221,11 +220,8 @@ class BlockingWebSocketPool:
         except IndexError:
             return
         socket.process_pending_data()
-        is_still_opening = not socket.protocol.has_opened
-        is_closed_or_timed_out = (
-            socket.protocol.is_closed or time.monotonic() - socket.last_used_at_s >= CONNECT_TIMEOUT_S
-        )
-        if is_still_opening and is_closed_or_timed_out:
+        has_timed_out = time.monotonic() - socket.last_used_at_s >= CONNECT_TIMEOUT_S
+        if not socket.protocol.has_opened and (socket.protocol.is_closed or has_timed_out):
             self._backoff_until = time.monotonic() + OPEN_FAILURE_BACKOFF_S
             socket.abort()
         else:

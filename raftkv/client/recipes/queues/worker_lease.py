@@ -1,22 +1,8 @@
 """Worker leases, with which a process holds the jobs that it has claimed from a queue.
 
-Each claim of a job is a *delivery*, identified by a receipt.
-
-A response can be lost, and a hung node can claim a job long after the request. Such an orphaned job would
-stay attached to a live lease although nobody runs it. Each lease's deliveries are therefore reconciled with
-the cluster every two seconds. For example:
-
-- At 1 s, a node claims a job for the lease, but its response doesn't arrive.
-- At 2 s, reconciliation finds an unknown receipt. It leaves the job alone, because the response may still be
-  in flight.
-- At 4 s, the receipt is still unknown. Reconciliation marks the delivery as orphaned, and releases the job
-  back to the queue. If the response arrives after all, this process doesn't run the job.
-
-Processes cloned from one memory snapshot (of a virtual machine, for example) inherit the same lease, and
-would release each other's jobs as orphans. A lease is therefore *retired*, and gets no new jobs, at either
-sign of cloning: an idle period, or an orphaned job.
-
-Threads share a lease without a lock, relying on atomic set and dict operations.
+If the response to a claim is lost, or a hung node executes the claim late, the job is orphaned: it stays
+attached to a live lease although nobody runs it. Each lease therefore periodically reconciles the deliveries
+(claimed jobs) that it has received with those that the cluster lists, and releases the orphans.
 """
 
 from __future__ import annotations
@@ -58,7 +44,10 @@ def get_worker_name() -> str:
 
 
 class WorkerLease:
-    """A lease and its deliveries. The lease is revoked automatically once it is unused."""
+    """A lease and its deliveries. The lease is reference-counted, and is revoked once it is unused.
+
+    Threads share it without a lock, relying on atomic set and dict operations.
+    """
 
     def __init__(self, pool: WorkerLeasePool, kept_lease: AsyncKeptLease) -> None:
         # The underlying lease, which is renewed in the background.
@@ -66,16 +55,19 @@ class WorkerLease:
         self._pool = pool
         self._api = pool.api
 
-        # Added to each claim request. The sender empties it if a node running 0.2.0 rejects the field.
+        # Added to each claim request. ``claimed_job.py`` empties it if a node running 0.2.0 rejects it.
         self.worker_name_field = {"worker": get_worker_name()}
 
         # The lease isn't revoked while it has references: a token for each in-flight claim request, and the
         # receipt of each accepted delivery.
         self._references: set[object] = set()
         self._last_used_at_wall_s = time.time()
+        # A retired lease gets no new jobs. Processes cloned from one VM snapshot would share the lease, and
+        # release each other's jobs as orphans, so either sign of cloning retires it: idleness, or an orphan.
         self._is_retired = False
 
-        # By receipt. A response and a reconciliation may race to add one, and the first ``setdefault`` wins.
+        # Keyed by receipt, the id of a delivery. If a response races with a reconciliation, the first
+        # ``setdefault`` wins.
         self._delivery_states: dict[str, _DeliveryState] = {}
 
         # Orphaned deliveries to report as crashed when they are released, so that their attempts count.
@@ -95,7 +87,7 @@ class WorkerLease:
 
     def try_add_reference(self, reference: object) -> bool:
         """Add a reference, or return False if the lease is retired. Retires an idle or lost lease first."""
-        if self._is_idle or self.kept_lease.lost:
+        if self._is_idle or self._is_lost_or_revoked:
             self._is_retired = True
 
         # NB: Add the reference before checking. In a race, either this method sees the retirement, or
@@ -103,7 +95,8 @@ class WorkerLease:
         self._references.add(reference)
         if self._is_retired:
             self._references.discard(reference)
-        return reference in self._references
+            return False
+        return True
 
     def retire(self) -> None:
         self._is_retired = True
@@ -118,10 +111,11 @@ class WorkerLease:
         state = self._delivery_states.setdefault(receipt, _DeliveryState.ACCEPTED)
         if state is _DeliveryState.ORPHANED:
             self._references.discard(receipt)
-        return receipt in self._references
+            return False
+        return True
 
     def on_delivery_ended(self, receipt: str) -> None:
-        """Record that the cluster has ended a delivery."""
+        """Forget a delivery that the cluster no longer has."""
         self._delivery_states.pop(receipt, None)
         self.remove_reference(receipt)
 
@@ -159,9 +153,12 @@ class WorkerLease:
                 await self.kept_lease.stop()
 
     async def stop_reconciling_if_ended(self) -> None:
-        # ``lost`` is also true after this process has revoked the lease.
-        if self.kept_lease.lost and self._reconcile_task is not None:
+        if self._is_lost_or_revoked and self._reconcile_task is not None:
             await self._pool.runtime.cancel_and_wait(self._reconcile_task)
+
+    @property
+    def _is_lost_or_revoked(self) -> bool:
+        return self.kept_lease.lost
 
     @property
     def _is_idle(self) -> bool:
@@ -175,7 +172,7 @@ class WorkerLease:
         """Revoke or reconcile the lease. Return the delay until the next run, or None to stop."""
         if self._is_idle or self._is_retired:
             await self.revoke_if_unused()
-        if self.kept_lease.lost:
+        if self._is_lost_or_revoked:
             return None
         try:
             with suppress(RaftkvError):
@@ -186,28 +183,18 @@ class WorkerLease:
         return _RECONCILE_DELAY
 
     async def _reconcile_deliveries(self, *, skip_new: bool) -> None:
-        """Fetch the lease's deliveries from the cluster, and release the orphaned ones.
-
-        A periodic run (``skip_new``) skips an unknown delivery that it sees for the first time, because the
-        response may still be in flight. An on-demand run releases it immediately.
-        """
+        """Fetch the lease's deliveries from the cluster, and release the orphaned ones."""
         timeout_s = self._api.executor.timeout_s
         if not skip_new:
             # The caller of ``release_orphaned_jobs`` is waiting, so each request gets at most one TTL.
             timeout_s = min(timeout_s, self.kept_lease.ttl_s)
-        # ``is_release`` gives this lookup the priority of a release, so that it doesn't queue behind the
-        # client's ordinary calls.
-        request = Request(
-            "GET", "/jobs", build_query(lease=self.kept_lease.id), allows_websocket=True, is_release=True
-        )
-        response = await self._api.send(request, timeout_s)
-        receipts = [job["receipt"] for job in response["jobs"]]
+        receipts = await self._fetch_receipts(timeout_s)
         previously_unknown = self._unknown_receipts
         self._unknown_receipts = {receipt for receipt in receipts if receipt not in self._delivery_states}
         for receipt in receipts:
             is_first_sighting = receipt in self._unknown_receipts and receipt not in previously_unknown
             if skip_new and is_first_sighting:
-                continue
+                continue  # The response to the claim may still be in flight.
             # Mark an unknown delivery as orphaned, so that a late response can't start its job.
             state = self._delivery_states.setdefault(receipt, _DeliveryState.ORPHANED)
             if state is _DeliveryState.ACCEPTED:
@@ -217,6 +204,14 @@ class WorkerLease:
                 await self._api.end_delivery("/release", release_fields, timeout=timeout_s)
                 # A clone of this process may have claimed the job, so stop sharing the lease with it.
                 self._is_retired = True
+
+    async def _fetch_receipts(self, timeout_s: float) -> list[str]:
+        # Use the priority of a release, so as not to queue behind the client's ordinary calls.
+        request = Request(
+            "GET", "/jobs", build_query(lease=self.kept_lease.id), allows_websocket=True, is_release=True
+        )
+        response = await self._api.send(request, timeout_s)
+        return [job["receipt"] for job in response["jobs"]]
 
 
 class WorkerLeasePool:
@@ -243,14 +238,15 @@ class WorkerLeasePool:
         if (latest := self._try_acquire_latest(reference)) is not None:
             return latest
 
-        def is_first_waiter_or_acquires_lease() -> bool:
-            return self._waiters[0] is reference or self._try_acquire_latest(reference) is not None
-
         self._waiters.append(reference)
         try:
-            # The wait has a timeout, because after a fork the first waiter may belong to the parent process.
-            await self._waiter_notifier.wait_until(is_first_waiter_or_acquires_lease, RECONCILE_INTERVAL_S)
-            # If the wait has already added the reference, adding it again is harmless.
+            # Wait for our turn to request a lease, unless we can acquire an earlier waiter's lease first. The
+            # wait has a timeout, because after a fork the first waiter may belong to the parent process.
+            await self._waiter_notifier.wait_until(
+                lambda: self._waiters[0] is reference or self._try_acquire_latest(reference) is not None,
+                RECONCILE_INTERVAL_S,
+            )
+            # Acquiring a lease twice with the same reference is harmless.
             while (latest := self._try_acquire_latest(reference)) is None:
                 await self._grant_lease()
             return latest
