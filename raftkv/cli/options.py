@@ -70,10 +70,10 @@ def parse_positive_duration_or_infinity(
     ctx: click.Context, parameter: click.Parameter, value: str | None
 ) -> float:
     """Parse a positive duration, and return seconds, or infinity if the option is omitted."""
-    limit_s = parse_duration_or_infinity(ctx, parameter, value)
-    if not limit_s:
+    duration_s = parse_duration_or_infinity(ctx, parameter, value)
+    if not duration_s:
         raise click.BadParameter(f"{value!r} must be more than 0")
-    return limit_s
+    return duration_s
 
 
 def parse_duration_for_api(ctx: click.Context, parameter: click.Parameter, value: str | None) -> str | None:

@@ -1,21 +1,11 @@
 """Child process supervision for the COMMAND of ``raftkv lock`` and similar commands.
 
-The entry point is ``supervise_command``. It runs the command in a new process group, whose first process is
-the *group leader*. The command counts as finished only once the whole group has exited.
+``supervise_command`` runs the command in a new process group, forwards signals to it, and waits until the
+whole group has exited. Most signals go only to the group leader, which is responsible for stopping its
+workers. On a terminal, the command behaves as if it ran in this process's group (``terminal.py``).
 
-Signals are forwarded only to the group leader, which is responsible for stopping its workers. Terminal
-signals such as Ctrl-C go to the whole group. On a terminal, the command behaves as if it ran in this
-process's group (``terminal.py``).
-
-For example, with a grace period (``--grace``) of 10 s, and a lease TTL of 60 s:
-
-- If this process gets SIGTERM, the group leader gets SIGTERM immediately, and the group SIGKILL after 10 s.
-- A *job* (a command that runs for a queue or a schedule) may instead use those 10 s to finish undisturbed. It
-  gets SIGTERM after 10 s, and SIGKILL after 11 s.
-- If the group leader exits, the rest of the group gets SIGTERM immediately, and SIGKILL after 10 s.
-- If the lease isn't renewed, the command gets SIGTERM 20 s before it expires, and SIGKILL 3 s before. A
-  watchdog process (``watchdog.py``) sends these, so they arrive even if this process is suspended. The
-  watchdog also stops the group if this process is killed.
+A command is stopped with SIGTERM, followed by SIGKILL after a grace period. If its lease is about to expire,
+a separate process (``watchdog.py``) sends these signals, so they arrive even if this process is suspended.
 
 Deadlines (``..._deadline_s``, ``..._at_s``) use ``time.monotonic()``.
 """
@@ -54,7 +44,7 @@ SIGKILL_TTL_FRACTION = 1 / 20
 # Exit code for a command that exceeds its time limit, as in timeout(1).
 EXIT_TIMED_OUT = 124
 
-# Delay between SIGTERM and SIGKILL for a job that has already used up its grace period.
+# Delay between SIGTERM and SIGKILL for a queue or cron job that has already used up its grace period.
 _JOB_KILL_DELAY_S = 1.0
 
 _MAX_START_ERROR_BYTES = 1024
@@ -285,18 +275,20 @@ class ProcessGroup:
 class SupervisedCommand:
     """A running command, and the policy for stopping it. See ``supervise_command`` for the arguments.
 
-    The command is a *job*, which may finish its work after SIGTERM, if ``on_stop`` isn't None.
-
     The time limit and the grace period are enforced only during calls to ``wait``.
     """
 
     def __init__(
-        self, group: ProcessGroup, grace_s: float, time_limit_s: float, on_stop: Callable[[], object] | None
+        self,
+        group: ProcessGroup,
+        grace_s: float,
+        time_limit_s: float,
+        stop_taking_jobs: Callable[[], object] | None,
     ) -> None:
         self._group = group
         self._grace_s = grace_s
         self._time_limit_s = time_limit_s
-        self._on_stop = on_stop
+        self._on_stop = stop_taking_jobs
         self._times_out_at_s = time.monotonic() + time_limit_s
 
         # When to interrupt a job that was allowed to finish after SIGTERM. ``inf`` means not scheduled.
@@ -471,9 +463,8 @@ def supervise_command(
         time_limit_s: How long the command may run before it is stopped.
         lease: ``(ttl_s, lease_deadline_s)`` of the lease that the command depends on, if any. Report renewals
             with ``SupervisedCommand.set_lease_deadline``.
-        on_stop: Called from a signal handler when this process is asked to stop. Passing it marks the command
-            as a *job*: the first SIGTERM is forwarded only after the grace period, so that the job can
-            finish.
+        on_stop: For a queue or cron job: called from a signal handler when this process is asked to stop. If
+            given, the first SIGTERM is forwarded only after the grace period, so that the job can finish.
         stdin: The command's input, or None to inherit this process's.
     """
     with (

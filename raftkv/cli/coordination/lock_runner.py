@@ -50,15 +50,12 @@ _LATE_RENEWAL_MESSAGE = (
 
 @dataclass(frozen=True, slots=True)
 class LockTarget:
-    """The lock or election to acquire. ``str()`` describes it for messages, such as "the lock NAME".
-
-    ``label`` is "lock" or "leadership of". ``max_holders`` is set only for a semaphore.
-    """
+    """The lock or election to acquire."""
 
     api: Locks | Elections
-    label: str
+    label: str  # precedes the name in messages: "lock" or "leadership of"
     name: str
-    max_holders: int | None = None
+    max_holders: int | None = None  # only for a semaphore
 
     def acquire(self, lease_id: int, value: bytes, wait_s: float) -> Holder:
         timeout_s = None if wait_s == inf else wait_s
@@ -141,10 +138,8 @@ def run_under_lock(
             }
             child = run_under_lease(lease, command, env_vars, supervision, ttl_s=lease.ttl_s)
 
-            # ``client.stop`` shortens the client's timeout, so that the release can't delay the exit for
-            # long.
             if child.has_received_stop_signal:
-                client.stop()
+                client.stop()  # shortens the timeout, so that the release can't hold up the exit
             # The command has exited, so ``or 0`` is only for the type checker.
             return child.exit_code or 0
         except (KeyboardInterrupt, SystemExit):
@@ -152,15 +147,13 @@ def run_under_lock(
             raise
         except CommandSpawnFailed as error:
             raise CliError(str(error)) from None
-        except CommandAbortedBeforeStart as command_not_started:
-            retry_error: RaftkvError = LockLost(
-                f"{target} was lost, so {command_not_started}: {lease.why_lost}"
-            )
-        except CommandAborted as command_stopped:
+        except CommandAbortedBeforeStart as consequence:
+            retry_error: RaftkvError = LockLost(f"{target} was lost, so {consequence}: {lease.why_lost}")
+        except CommandAborted as consequence:
             lost_while_running = True
             client.stop()
             reason = lease.why_lost if lease.lost else _LATE_RENEWAL_MESSAGE
-            raise CliError(f"{target} was lost, so {command_stopped}: {reason}") from None
+            raise CliError(f"{target} was lost, so {consequence}: {reason}") from None
         except RaftkvError as error:
             retry_error = error
         finally:
@@ -237,8 +230,7 @@ class _RetryingLockAcquirer:
 
     def sleep_before_retry_or_raise(self, error: RaftkvError) -> None:
         """Sleep before the next attempt, or raise ``error`` if it shouldn't be retried."""
-        # Losing a lease shows that the configuration has worked. That ends the startup phase, after which all
-        # errors except permanent ones are retried.
+        # The configuration worked until the lease was lost, so retry all but permanent errors from now on.
         if isinstance(error, LockLost | NoSuchLease):
             self._retry_state.has_started = True
         with show_client_warnings():

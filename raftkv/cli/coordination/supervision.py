@@ -137,9 +137,10 @@ def run_under_lease(
     from raftkv.cli.coordination.child import POLL_S, SIGTERM_TTL_FRACTION, supervise_command  # noqa: PLC0415 - it needs Unix
 
     # A command gets SIGTERM when only ``SIGTERM_TTL_FRACTION`` of the TTL remains. If that is already the
-    # case, wait for a renewal. Stop waiting if the lease is lost, or if a job's worker has received SIGTERM.
+    # case, wait for a renewal.
+    is_job = on_stop is not None
     while lease.valid_until - time.monotonic() <= ttl_s * SIGTERM_TTL_FRACTION:
-        if lease.lost or (on_stop is not None and has_seen_sigterm(signal.getsignal(signal.SIGTERM))):
+        if lease.lost or (is_job and has_seen_sigterm(signal.getsignal(signal.SIGTERM))):
             raise CommandAbortedBeforeStart("the command was not started")
         time.sleep(POLL_S)
     supervisor = supervise_command(

@@ -1,9 +1,7 @@
 """Key history annotated with ``raftkv sync --message`` texts, to show who changed a key and why.
 
-Each put or deletion of a key creates a *version* (``KeyVersion``). For a deletion, its ``item`` is None.
-
-A *sync message* is stored as an ordinary key. The key is the synced prefix itself, and has the content type
-``SYNC_MESSAGE_TYPE``. The message describes the changes under that prefix made in the same transaction.
+Like a commit message, such a text describes the changes of one transaction. That transaction stores it in an
+ordinary key: the synced prefix itself, with the content type ``SYNC_MESSAGE_TYPE``.
 """
 
 from __future__ import annotations
@@ -105,7 +103,6 @@ class ChangeHistoryReader:
         sync_message_writes: list[_KeyChange] = []
 
         # Visit the most recently changed keys first, and stop once no further key can be among the newest.
-        # For example, with a limit of 2 and revisions 9 and 7 listed, stop at a key last changed at 6.
         for key in sorted(last_revisions, key=lambda key: (-last_revisions[key], key)):
             if revisions_are_comparable and len(changes) == limit:
                 oldest_listed_revision = changes[-1].version.revision
@@ -130,14 +127,12 @@ class ChangeHistoryReader:
     def list_changes_in_diff(
         self, difference: Difference, limit: int, *, until_now: bool
     ) -> list[AnnotatedChange]:
-        """Return up to ``limit`` changes that led to ``difference``, newest first.
+        """Return up to ``limit`` changes that led to one key's ``difference``, newest first.
 
-        For example, a key was written at revisions 3, 5, 8 and 12. For its difference between revisions 4 and
-        10, the result is the changes at 8 and 5.
+        For example, a key was written at revisions 3, 5, 8 and 12. If revisions 4 and 10 were compared, the
+        result is the changes at 8 and 5. ``until_now`` means that the diff ends at the present.
 
-        ``difference`` holds one key's items at the start and end of a diff, or None where the key didn't
-        exist. It can't come from a keys-only diff, which omits the items. ``until_now`` means that the diff
-        ends at the present.
+        Keys-only diffs aren't supported, because a missing item is taken to mean that the key didn't exist.
         """
         before = difference.before
         after = difference.after
@@ -157,18 +152,17 @@ class ChangeHistoryReader:
         )
 
         # Skip the versions that were written after the end of the diff.
+        in_range: Iterator[KeyVersion]
         if after is not None:
             in_range = dropwhile(lambda version: version.revision > after.mod_revision, versions)
-            selected = list(islice(in_range, limit))
         elif until_now:
             # The diff ends with a deletion, so any newer puts happened after it was computed.
-            in_range = dropwhile(lambda version: version.item is not None, versions)
-            selected = list(islice(in_range, limit))
+            in_range = dropwhile(lambda version: not _is_deletion(version), versions)
         else:
-            # The key may have been recreated and deleted again since the end of the diff. Only the oldest
-            # deletion is certain to be in range, so list just that one.
-            deletions = [version for version in versions if version.item is None]
-            selected = [deletions[-1]] if deletions else []
+            # The key may have been recreated and deleted since. Only the oldest deletion is surely in range.
+            deletions = list(filter(_is_deletion, versions))
+            return [self.annotate_version(difference.key, deletions[-1])] if deletions else []
+        selected = list(islice(in_range, limit))
         return [self.annotate_version(difference.key, version) for version in selected]
 
     def _read_last_revisions(self, prefix: bytes) -> dict[str, int]:
@@ -198,6 +192,10 @@ class ChangeHistoryReader:
                     if version.item is not None and is_sync_message(version.item):
                         messages[_get_transaction_id(version)] = version.item.value
         return self._sync_message_cache[directory]
+
+
+def _is_deletion(version: KeyVersion) -> bool:
+    return version.item is None
 
 
 def _get_transaction_id(version: KeyVersion) -> _TransactionId:

@@ -168,14 +168,14 @@ def _simulate_seeds(
     from raftkv.sim.shrink import shrink  # noqa: PLC0415
 
     play_seed = partial(play, consensus=consensus, groups=groups, history=history)
-    # The non-default options, which the command that reproduces a failure must repeat.
-    repeat_options = ""
+    # For the command line that reproduces a failure.
+    non_default_options = ""
     if consensus != "raft":
-        repeat_options += f" --consensus {consensus}"
+        non_default_options += f" --consensus {consensus}"
     if groups != 1:
-        repeat_options += f" --groups {groups}"
+        non_default_options += f" --groups {groups}"
     if history is not None:
-        repeat_options += " --history" if history else " --no-history"
+        non_default_options += " --history" if history else " --no-history"
     totals = _SimulationTotals()
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     with Progress(*columns, disable=not is_stdout_terminal(), transient=True) as progress:
@@ -190,7 +190,7 @@ def _simulate_seeds(
                 progress.update(task, description=f"simulating, {len(totals.failed_seeds)} failed")
                 if len(totals.failed_seeds) == 1 and fault_numbers is None:
                     _show_shrunk_failure(
-                        shrink(report, play_only=play_seed), len(report.faults), repeat_options, echo
+                        shrink(report, play_only=play_seed), len(report.faults), non_default_options, echo
                     )
             is_shown_failure = report.failure is not None and len(totals.failed_seeds) <= MAX_SHOWN_FAILURES
             if is_shown_failure or show_all_traces:
@@ -200,12 +200,9 @@ def _simulate_seeds(
 
 
 def _show_shrunk_failure(
-    report: SimulationReport, original_fault_count: int, repeat_options: str, echo: Callable[[str], None]
+    report: SimulationReport, original_fault_count: int, extra_options: str, echo: Callable[[str], None]
 ) -> None:
-    """Print a failing run that was shrunk, and the command to reproduce it.
-
-    ``repeat_options`` is appended to the printed command.
-    """
+    """Print a failing run that was shrunk, and the command to reproduce it."""
     echo(
         f"seed {report.seed} also fails with only {len(report.faults)} of its {original_fault_count} faults:"
     )
@@ -213,4 +210,4 @@ def _show_shrunk_failure(
         echo(f"  {fault}")
     echo(f"  {report.failure}")
     numbers = ",".join(str(fault.number) for fault in report.faults)
-    echo(f"  repeat it: raftkv simulate --seeds 1 --from {report.seed} --only '{numbers}'{repeat_options}\n")
+    echo(f"  repeat it: raftkv simulate --seeds 1 --from {report.seed} --only '{numbers}'{extra_options}\n")

@@ -43,29 +43,29 @@ def record_to_json(record: Any) -> dict[str, Any]:
         "batch": record.batch,
     }
     document = {**position, "type": record.type.name, **detail}
-    data = record.detail.get("data")
-    if isinstance(data, bytes):
-        document["data_bytes"] = len(data)
+    payload = record.detail.get("data")
+    if isinstance(payload, bytes):
+        document["data_bytes"] = len(payload)
     if record.detail.get("kind") == "CONFIG":
-        document["membership"] = _decode_membership_lines(data)
-    elif isinstance(data, bytes):
-        batch = decode_batch_for_display(data)
-        document["from"] = batch.batch_id
-        document["commands"] = batch.commands
+        document["membership"] = _decode_membership_lines(payload)
+    elif isinstance(payload, bytes):
+        command_batch = decode_batch_for_display(payload)
+        document["from"] = command_batch.batch_id
+        document["commands"] = command_batch.commands
     return document
 
 
 def format_record_detail(detail: Mapping[str, Any]) -> str:
     """Format a record's fields and a summary of its payload as one line of text."""
     words = [f"{key}={value}" for key, value in detail.items() if key != "data" and value is not None]
-    data = detail.get("data")
-    if not data:
+    payload = detail.get("data")
+    if not payload:
         return " ".join(words)
-    if detail.get("kind") == "CONFIG" and (membership := _decode_membership_lines(data)):
+    if detail.get("kind") == "CONFIG" and (membership := _decode_membership_lines(payload)):
         return " ".join([*words, "; ".join(membership)])
-    batch_id, commands = decode_batch_for_display(data)
+    batch_id, commands = decode_batch_for_display(payload)
     if commands is None:
-        return " ".join([*words, f"data={len(data)}B (in a form this version can't read)"])
+        return " ".join([*words, f"data={len(payload)}B (in a form this version can't read)"])
     return " ".join([*words, f"from={batch_id}:", format_commands(commands)])
 
 
@@ -90,16 +90,16 @@ def decode_batch_for_display(data: bytes) -> _DecodedBatch:
     return _DecodedBatch(batch_id, [command_to_json(command) for command in batch.commands])
 
 
-def command_to_json(command: memoryview) -> dict[str, Any]:
+def command_to_json(encoded_command: memoryview) -> dict[str, Any]:
     """Convert an encoded command to a JSON object (see ``CommandStruct.describe``).
 
     A bytes field that isn't valid UTF-8 is emitted as ``NAME_base64``. A command that this version can't
     decode gets the op ``unknown``, with its first bytes in hexadecimal.
     """
     try:
-        return _bytes_fields_to_json(decode(command).describe())
+        return _bytes_fields_to_json(decode(encoded_command).describe())
     except ValueError:
-        return {"op": "unknown", "command": command[:_MAX_SHOWN_BYTES].hex()}
+        return {"op": "unknown", "command": encoded_command[:_MAX_SHOWN_BYTES].hex()}
 
 
 def _bytes_fields_to_json(fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -125,28 +125,28 @@ def format_commands(commands: list[dict[str, Any]]) -> str:
 
 
 def _iter_summary_words(command: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the words and phrases that summarize a command from ``command_to_json``.
-
-    For example, ``{"op": "put", "key": "a", "value": "xyz", "lease": 7}`` yields "put", "a", "(3 B)" and
-    "lease=7".
-    """
+    """Yield the summary of a command from ``command_to_json``, such as "put", "a", "(3 B)", "lease=7"."""
     op = command["op"]
     if op == "unknown":
         yield f"unknown {command['command']}"
         return
 
-    # A wrapper that only adds a user ("as NAME") or an idempotency key ("once") is shown as a prefix of the
-    # wrapped command.
+    # A wrapper adds a user ("as NAME") or an idempotency key ("once") to another command.
     if "command" in command:
-        wrapper = f"as {escape_bytes(str(command['user']).encode())}" if "user" in command else "once"
-        yield f"{wrapper}: {format_commands([command['command']])}"
+        wrapped_command = command["command"]
+        prefix = f"as {escape_bytes(str(command['user']).encode())}" if "user" in command else "once"
+        yield f"{prefix}: {format_commands([wrapped_command])}"
         return
     yield op.replace("_", " ")
+    yield from _iter_argument_phrases(command)
+
+
+def _iter_argument_phrases(command: Mapping[str, Any]) -> Iterator[str]:
     for name in ("key", "start", "end"):
         if name in command or f"{name}_base64" in command:
             key_text = escape_bytes(decode_bytes_field(command, name))
             yield f"to {key_text}" if name == "end" else key_text
-    if op == "put":
+    if command["op"] == "put":
         value_size = len(decode_bytes_field(command, "value"))
         yield f"({value_size} B)"
     if condition := command.get("condition"):
