@@ -1,11 +1,7 @@
 """The playground's HTTP server, which serves the web page and executes its commands one at a time.
 
-The page offers two different kinds of story:
-
-- A *guided story* (``STORIES``) is a tutorial that runs step by step against the real cluster.
-- A *trace* (the simulator's ``Story`` class) is a recorded simulation, which the page only plays back.
-
-Requests from other origins are rejected.
+The page runs guided stories step by step against a real cluster, and plays back traces that the simulator has
+recorded. Requests from other origins are rejected.
 """
 
 from __future__ import annotations
@@ -16,7 +12,7 @@ import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple, NotRequired, TypedDict
 
 import aiohttp
 from aiohttp import web
@@ -67,14 +63,21 @@ async def run_playground(settings: PlaygroundSettings) -> AsyncIterator[Playgrou
                 await cluster.stop()
 
 
+class _StoryProgress(TypedDict):
+    name: str
+    title: str
+    steps: int
+    texts: list[str]
+    failure: NotRequired[str]
+
+
 class _PlaygroundServer:
     def __init__(self, settings: PlaygroundSettings, cluster: PlaygroundCluster) -> None:
         self._settings = settings
         self._cluster = cluster
         self._command_lock = asyncio.Lock()
-        # The progress of the current guided story, as JSON for the page. None if no story is selected.
-        self._story_progress: dict[str, Any] | None = None
-        # The remaining steps of that story: a generator that runs one step and yields its narration.
+        self._story_progress: _StoryProgress | None = None
+        # A generator that runs the current story's next step and yields its narration.
         self._remaining_steps: StorySteps | None = None
         # Record the built-in traces, which compare Raft and Paxos, before the nodes start. After that, the
         # event loop relays their heartbeats and must not block.

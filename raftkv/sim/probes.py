@@ -87,22 +87,23 @@ HISTORY_PROBES = (
     "watch forwarded",
 )
 
-# All probes.
+_FAULT_KINDS = (
+    *FAULTS,
+    *GRAY_FAULTS,
+    *DISK_REPLACEMENT_FAULTS,
+    *LOG_TAIL_FAULTS,
+    BOOTSTRAP_FAULT,
+    MEMBER_CHANGE_FAULT,
+    CORRUPT_SNAPSHOT_FAULT,
+    MINORITY_READS_FAULT,
+)
+_OPERATOR_REQUESTS = ("change of members", "compaction", "snapshot", "transfer")
+_COMMAND_REJECTIONS = ("lease_exists", "no_such_lease", "not_a_number", "too_costly")
+
+# All probes, in the order in which ``raftkv simulate`` prints them.
 PROBES = (
     *HISTORY_PROBES,
-    *(
-        f"fault {kind}"
-        for kind in (
-            *FAULTS,
-            *GRAY_FAULTS,
-            *DISK_REPLACEMENT_FAULTS,
-            *LOG_TAIL_FAULTS,
-            BOOTSTRAP_FAULT,
-            MEMBER_CHANGE_FAULT,
-            CORRUPT_SNAPSHOT_FAULT,
-            MINORITY_READS_FAULT,
-        )
-    ),
+    *(f"fault {kind}" for kind in _FAULT_KINDS),
     "fault compact",  # the key history is compacted
     "fault stale_leader",  # a leader is replaced without noticing
     "fault strike_in_slice",  # a crash or snapshot request is set to interrupt a large command
@@ -112,11 +113,9 @@ PROBES = (
     # A trial tests one gray failure, such as a hung disk, after the random faults have ended.
     *(f"trial {kind}" for kind in (*GRAY_FAILURE_TRIALS, SLOW_MEMBER_TRIAL)),
     *sorted(LOGGED_PROBES),
-    # The outcomes of an operator's requests.
-    *(f"{request} answered" for request in ("change of members", "compaction", "snapshot", "transfer")),
-    *(f"{request} refused" for request in ("change of members", "compaction", "snapshot", "transfer")),
-    # The state machine rejects a client's command.
-    *(f"rejected: {reason}" for reason in ("lease_exists", "no_such_lease", "not_a_number", "too_costly")),
+    *(f"{request} answered" for request in _OPERATOR_REQUESTS),
+    *(f"{request} refused" for request in _OPERATOR_REQUESTS),
+    *(f"rejected: {reason}" for reason in _COMMAND_REJECTIONS),
     "PreVote refused",
     "TimeoutNow ignored",
     "TimeoutNow sent",

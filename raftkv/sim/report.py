@@ -1,7 +1,4 @@
-"""Entry points that run (*play*) simulator seeds, optionally in parallel processes, and report the results.
-
-A *group* is one cluster. A sharded store has several groups.
-"""
+"""Runs simulations by seed, optionally in parallel processes, and reports their results."""
 
 from __future__ import annotations
 
@@ -22,7 +19,7 @@ from raftkv.sim.sharding.groups import ShardedSimulation
 from raftkv.sim.world.plan import ScheduledFault
 from raftkv.sim.world.story import Story
 
-# With ``history=None``, one in this many single-group seeds runs a ``HistorySimulation``.
+# Unless the caller chooses, one in this many unsharded seeds runs a ``HistorySimulation``.
 HISTORY_SEED_INTERVAL = 8
 
 # One in this many two-group seeds runs an ``InitialShardingSimulation``, which lists keys on lagging nodes
@@ -52,9 +49,9 @@ class SimulationReport:
     outcomes: Mapping[str, int]
     node_count: int
 
-    # The attempted faults, cluster by cluster, each in chronological order.
+    # The attempted faults of each Raft group in turn, in chronological order.
     faults: tuple[ScheduledFault, ...] = ()
-    # How often each coverage probe (a named rare event) was hit.
+    # Coverage counters: how often each rare situation occurred.
     probes: Counter[str] = field(default_factory=Counter)
 
     # The last lines of the trace, followed by the traceback if the run failed.
@@ -83,27 +80,31 @@ def play(
 
     Args:
         seed: Determines everything that happens in the run.
-        only: The ``number`` of each scheduled fault to inject, or None for all of them.
+        only: Which of the scheduled faults to inject, or None for all of them.
         consensus: "raft", "paxos" or "mixed".
-        groups: The number of groups. With more than one, the store is sharded.
-        history: Whether to run a ``HistorySimulation``, which tests the on-disk history of keys and chooses
-            its own number of groups. None selects it for one in ``HISTORY_SEED_INTERVAL`` seeds, provided
-            that ``groups`` is 1.
+        groups: The number of Raft groups. With more than one, the store is sharded.
+        history: Whether to test the on-disk history of keys, in a ``HistorySimulation``, which chooses its
+            own number of groups. None lets the seed decide.
     """
     return play_and_report(_create_simulation(seed, only, consensus, groups, history))
 
 
 def _create_simulation(
-    seed: int, only: frozenset[int] | None, consensus: str, groups: int, history: bool | None
+    seed: int,
+    fault_numbers: frozenset[int] | None,
+    consensus: str,
+    group_count: int,
+    test_history: bool | None,
 ) -> AnySimulation:
-    is_history_seed = groups == 1 and seed % HISTORY_SEED_INTERVAL == HISTORY_SEED_INTERVAL - 1
-    if history or (history is None and is_history_seed):
-        return HistorySimulation(seed, only, consensus)
-    if groups == 2 and seed % INITIAL_SHARDING_SEED_INTERVAL == INITIAL_SHARDING_SEED_INTERVAL - 1:
-        return InitialShardingSimulation(seed, groups, only, consensus)
-    if groups == 1:
-        return Simulation(seed, only, consensus)
-    return ShardedSimulation(seed, groups, only, consensus)
+    if test_history is None:
+        test_history = group_count == 1 and (seed + 1) % HISTORY_SEED_INTERVAL == 0
+    if test_history:
+        return HistorySimulation(seed, fault_numbers, consensus)
+    if group_count == 1:
+        return Simulation(seed, fault_numbers, consensus)
+    if group_count == 2 and (seed + 1) % INITIAL_SHARDING_SEED_INTERVAL == 0:
+        return InitialShardingSimulation(seed, group_count, fault_numbers, consensus)
+    return ShardedSimulation(seed, group_count, fault_numbers, consensus)
 
 
 def play_and_report(sim: AnySimulation) -> SimulationReport:
@@ -111,14 +112,13 @@ def play_and_report(sim: AnySimulation) -> SimulationReport:
     failure = None
     traceback_text = ""
     try:
-        # Runs are short enough to do without the cyclic garbage collector, which would take a tenth of their
-        # time.
+        # Runs are short enough to do without the cyclic GC, which would take a tenth of their time.
         with gc_disabled(), redirect_logs_to_trace(sim.world):
             try:
                 sim.play()
             finally:
-                for cluster in sim.groups:
-                    cluster.close()
+                for group in sim.groups:
+                    group.close()
     except Exception as error:
         failure = f"{type(error).__name__}: {error}"
         traceback_text = "\n\n" + traceback.format_exc().rstrip()
@@ -129,36 +129,39 @@ def play_and_report(sim: AnySimulation) -> SimulationReport:
         event_count=sim.world.executed_event_count,
         virtual_ms=sim.world.now_ms,
         outcomes=sim.clients.outcomes,
-        node_count=sum(cluster.plan.size for cluster in sim.groups),
-        faults=tuple(fault for cluster in sim.groups for fault in cluster.faults.attempted_faults),
+        node_count=sum(group.plan.size for group in sim.groups),
+        faults=tuple(fault for group in sim.groups for fault in group.faults.attempted_faults),
         probes=sim.world.probes,
         trace=sim.world.trace_tail + traceback_text,
     )
 
 
 def record_story(
-    seed: int, only: frozenset[int] | None, consensus: str, groups: int, history: bool | None = False
+    seed: int,
+    fault_numbers: frozenset[int] | None,
+    consensus: str,
+    group_count: int,
+    test_history: bool | None = False,
 ) -> Story:
-    """Run a seed like ``play``, and return its *story*: a step-by-step record of the run, for display."""
-    sim = _create_simulation(seed, only, consensus, groups, history)
+    """Run a seed like ``play``, and return its events for display as a sequence diagram."""
+    sim = _create_simulation(seed, fault_numbers, consensus, group_count, test_history)
     world = sim.world
     # Also record all peer messages except heartbeats.
     world.is_story_detailed = True
     failure = play_and_report(sim).failure or ""
-    # As in a sequence diagram, each participant gets a lane.
-    lanes = sorted({name for step in world.story_events for name in (step.node, *step.others) if name})
-    return Story(f"Seed {sim.seed}", lanes, world.story_events, failure=failure, end_ms=round(world.now_ms))
+    actors = sorted({name for step in world.story_events for name in (step.node, *step.others) if name})
+    return Story(f"Seed {sim.seed}", actors, world.story_events, failure=failure, end_ms=round(world.now_ms))
 
 
 def play_seeds(
-    seeds: Sequence[int], play_one: Callable[[int], SimulationReport], jobs: int | None = None
+    seeds: Sequence[int], run_one_seed: Callable[[int], SimulationReport], jobs: int | None = None
 ) -> Iterator[SimulationReport]:
     """Run ``seeds`` in ``jobs`` processes (default: one per CPU), and yield their reports in order."""
     jobs = min(jobs or os.cpu_count() or 1, len(seeds))
     if jobs <= 1:
-        yield from map(play_one, seeds)
+        yield from map(run_one_seed, seeds)
         return
     # Spawn new interpreters, because forking a multithreaded process can deadlock.
     with get_context("spawn").Pool(jobs) as pool:
         chunk_size = max(1, min(_MAX_CHUNK_SEEDS, len(seeds) // (_CHUNKS_PER_PROCESS * jobs)))
-        yield from pool.imap(play_one, seeds, chunksize=chunk_size)
+        yield from pool.imap(run_one_seed, seeds, chunksize=chunk_size)

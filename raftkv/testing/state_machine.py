@@ -73,15 +73,19 @@ def check_state_machine(
         restore_custom_machine(follower, restored_snapshot)
 
         # Attributes that differ even between identical runs, such as locks, can't be compared.
-        state = {name: value for name, value in _get_attributes(original).items() if name not in ignore}
-        comparable_names = [name for name in state if _is_equal(state[name], getattr(twin, name, None))]
+        attributes = {name: value for name, value in _get_attributes(original).items() if name not in ignore}
+        comparable_names = [
+            name for name in attributes if _is_equal(attributes[name], getattr(twin, name, None))
+        ]
         for problem, instance in ((round_trip_message, restored), (leftover_state_message, follower)):
             for name in comparable_names:
-                _assert_equal(problem, f"attribute {name!r}", state[name], getattr(instance, name, "<unset>"))
+                _assert_equal(
+                    problem, f"attribute {name!r}", attributes[name], getattr(instance, name, "<unset>")
+                )
 
             # Compare snapshots only if the attributes don't cover the whole state, because a format such as
             # pickle can encode equal states differently.
-            if not state or len(comparable_names) < len(state):
+            if not attributes or len(comparable_names) < len(attributes):
                 _assert_equal(problem, "the snapshot", snapshot, snapshot_custom_machine(instance))
 
     # A ``MalformedResult`` means that ``apply`` raised ``ValueError``. A typo in the commands can cause this,

@@ -1,18 +1,11 @@
-"""Matching of the gaps in a history's revisions to writes with an unknown outcome. Used by ``revisions.py``.
+"""Checks that writes with an unknown outcome can explain the revisions that are missing from a history.
 
-Every write that changes the store gets the next *revision*, and every response reports the store's revision.
-An operation's ``call`` and ``end`` are the times of its request and its response.
+Every write that changes the store gets the next revision. If the completed writes have revisions 1, 2 and 4,
+then revision 3 must come from a write whose client never learned the outcome. That write must have been
+called before the first response with revision 3 or higher arrived. If a response also shows that key "a" was
+last changed at revision 3, it must be a put of "a".
 
-- A *completed* operation has a response that reports its result.
-- An *unknown write* is a write whose client never learned whether it was applied.
-- A revision is *missing* if no completed write has it, so an unknown write must have produced it.
-
-For example, the completed writes have revisions 1, 2 and 4, so revision 3 is missing. The first response with
-revision 3 or higher arrived at 7 s, so some unknown write must have been called by 7 s. That is the
-revision's *call deadline*. Deadlines never decrease as revisions grow.
-
-If a response also shows that key "a" was last changed at revision 3, the write must be a put of "a": an
-*observed put*. Otherwise, revision 3 is *unobserved*, and may have changed any key with an unknown write.
+Used by ``revisions.py``.
 """
 
 from __future__ import annotations
@@ -34,19 +27,20 @@ class ObservedPut:
     key: bytes
     item: Item
     observed_by: Operation
+    # The time by which the put must have been called.
     call_deadline_s: float
 
 
 @dataclass(slots=True)
 class RevisionGaps:
-    """The missing revisions of a history, and the unknown writes that may have produced them.
+    """The missing revisions of a history, and the writes of unknown outcome that may have produced them.
 
     Attributes:
-        observed_puts: The observed puts, by revision.
+        observed_puts: The missing revisions whose key some response reveals.
         unobserved_revisions: All other missing revisions, in ascending order.
-        call_deadlines_s: The call deadline of each unobserved revision.
-        first_write_called_at_s: Per key, the earliest call of an unknown write that isn't an observed put.
-        first_delete_called_at_s: Per key, the earliest call of an unknown delete.
+        call_deadlines_s: For each of those, the time by which its write must have been called. Ascending.
+        first_write_called_at_s: Per key, the earliest call of such a write, excluding ``observed_puts``.
+        first_delete_called_at_s: The same, but only for deletes.
     """
 
     observed_puts: dict[int, ObservedPut]
@@ -58,15 +52,16 @@ class RevisionGaps:
     def may_contain_write(
         self, key: bytes, after_revision: int, last_revision: int, *, only_deletes: bool = False
     ) -> bool:
-        """Return whether an unknown write may have changed ``key`` in ``(after_revision, last_revision]``."""
-        first_calls_s = self.first_delete_called_at_s if only_deletes else self.first_write_called_at_s
-        first_call_s = first_calls_s.get(key)
+        """Return whether a write of ``key`` may hide in the revisions ``(after_revision, last_revision]``."""
+        first_call_times_s = self.first_delete_called_at_s if only_deletes else self.first_write_called_at_s
+        first_called_at_s = first_call_times_s.get(key)
         # Checking the last unobserved revision in the range is enough, because it has the latest deadline.
         index = bisect_right(self.unobserved_revisions, last_revision) - 1
-        if first_call_s is None or index < 0:
+        if first_called_at_s is None or index < 0:
             return False
         return (
-            self.unobserved_revisions[index] > after_revision and first_call_s <= self.call_deadlines_s[index]
+            self.unobserved_revisions[index] > after_revision
+            and first_called_at_s <= self.call_deadlines_s[index]
         )
 
 
@@ -76,59 +71,61 @@ def match_missing_revisions(
     unknown_writes: list[Operation],
     external_revisions: Collection[int] = frozenset(),
 ) -> RevisionGaps:
-    """Match missing revisions to unknown writes, or raise ``LinearizabilityViolation`` if that fails.
+    """Match missing revisions to ``unknown_writes``, or raise ``LinearizabilityViolation``.
 
     ``writes_by_revision`` holds only completed writes. ``completed`` holds all completed operations,
     including reads; each must have a revision. ``external_revisions`` belong to writes outside this history.
     """
     completed = sorted(completed, key=lambda op: op.revision or 0)
     revisions = [op.revision or 0 for op in completed]
-    # ``earliest_ends[i]`` is the earliest response time among ``completed[i:]``.
-    earliest_ends = [math.inf]
+    # Element i is the earliest response time among ``completed[i:]``.
+    first_response_times_s = [math.inf]
     for operation in reversed(completed):
-        earliest_ends.append(min(earliest_ends[-1], operation.end))
-    earliest_ends.reverse()
+        first_response_times_s.append(min(first_response_times_s[-1], operation.end))
+    first_response_times_s.reverse()
 
-    def find_deadline_s(revision: int) -> float:
-        return earliest_ends[bisect_left(revisions, revision)]
+    def find_call_deadline_s(revision: int) -> float:
+        return first_response_times_s[bisect_left(revisions, revision)]
 
-    # Step 1: collect the observed puts, and match each to an unknown write.
+    # Step 1: assign a write to each missing revision whose key is known.
     gaps = RevisionGaps(
-        _collect_observed_puts(writes_by_revision, completed, external_revisions, find_deadline_s)
+        _collect_observed_puts(writes_by_revision, completed, external_revisions, find_call_deadline_s)
     )
     unmatched = _find_unmatched_unknown_writes(gaps.observed_puts, unknown_writes)
 
-    # Step 2: check that enough unknown writes are left for the other missing revisions.
-    highest = revisions[-1] if revisions else 0
-    external_count = sum(1 for revision in external_revisions if 1 <= revision <= highest)
-    gap_count = highest - len(writes_by_revision) - len(gaps.observed_puts) - external_count
-    if gap_count > len(unmatched):
+    # Step 2: check that enough writes are left for the other missing revisions.
+    max_revision = revisions[-1] if revisions else 0
+    external_count = sum(1 for revision in external_revisions if 1 <= revision <= max_revision)
+    unobserved_count = max_revision - len(writes_by_revision) - len(gaps.observed_puts) - external_count
+    if unobserved_count > len(unmatched):
         raise LinearizabilityViolation(
-            f"there were responses with revisions up to {highest}, but {gap_count} of them belong to no write"
+            f"there were responses with revisions up to {max_revision}, "
+            f"but {unobserved_count} of them belong to no write"
             + (f", and only {len(unmatched)} writes of unknown outcome may have them" if unmatched else ""),
             *completed[-1:],
         )
-    if gap_count:
+    if unobserved_count:
         explained = {*writes_by_revision, *gaps.observed_puts, *external_revisions}
         gaps.unobserved_revisions = [
-            revision for revision in range(1, highest + 1) if revision not in explained
+            revision for revision in range(1, max_revision + 1) if revision not in explained
         ]
-    gaps.call_deadlines_s = [find_deadline_s(revision) for revision in gaps.unobserved_revisions]
+    gaps.call_deadlines_s = [find_call_deadline_s(revision) for revision in gaps.unobserved_revisions]
     # Step 3: check that those writes were called in time. Each missing revision needs its own write, so pair
     # the earliest calls with the earliest deadlines.
     call_times_s = sorted(op.call for op in unmatched)
-    for revision, deadline_s, call_s in zip(
+    for revision, deadline_s, called_at_s in zip(
         gaps.unobserved_revisions, gaps.call_deadlines_s, call_times_s, strict=False
     ):
-        if call_s > deadline_s:
-            culprit = completed[bisect_left(revisions, revision)]
+        if called_at_s > deadline_s:
+            witness = completed[bisect_left(revisions, revision)]
             reason = f"revision {revision} was returned before any write that could produce it was called"
-            raise LinearizabilityViolation(reason, culprit)
+            raise LinearizabilityViolation(reason, witness)
     # Step 4: record which keys those writes may have changed, and from when on.
     for operation in sorted(unmatched, key=lambda op: op.call):
-        gaps.first_write_called_at_s.setdefault(operation.key or b"", operation.call)
-        if isinstance(operation.action, Delete):
-            gaps.first_delete_called_at_s.setdefault(operation.key or b"", operation.call)
+        if (key := operation.key) is not None:
+            gaps.first_write_called_at_s.setdefault(key, operation.call)
+            if isinstance(operation.action, Delete):
+                gaps.first_delete_called_at_s.setdefault(key, operation.call)
     return gaps
 
 
@@ -136,7 +133,7 @@ def _collect_observed_puts(
     writes_by_revision: dict[int, Operation],
     completed: list[Operation],
     external_revisions: Collection[int],
-    find_deadline_s: Callable[[int], float],
+    find_call_deadline_s: Callable[[int], float],
 ) -> dict[int, ObservedPut]:
     """Return the observed puts by revision. Raise ``LinearizabilityViolation`` if one is impossible."""
     puts: dict[int, ObservedPut] = {}
@@ -160,7 +157,7 @@ def _collect_observed_puts(
             )
         merged_item = item if previous is None else previous.item.fill_missing_from(item)
         first_observer = operation if previous is None else previous.observed_by
-        puts[mod_revision] = ObservedPut(key, merged_item, first_observer, find_deadline_s(mod_revision))
+        puts[mod_revision] = ObservedPut(key, merged_item, first_observer, find_call_deadline_s(mod_revision))
     return puts
 
 
@@ -179,10 +176,10 @@ def _iter_observed_items(completed: list[Operation]) -> Iterator[tuple[bytes, It
 def _find_unmatched_unknown_writes(
     observed_puts: dict[int, ObservedPut], unknown_writes: list[Operation]
 ) -> list[Operation]:
-    """Match each observed put to an unknown put, and return the unmatched unknown writes.
+    """Match each observed put to one of ``unknown_writes``, and return the writes that are left.
 
     Each observed put takes the latest call that meets its deadline, because the earlier calls can explain
-    more of the other gaps. Raises ``LinearizabilityViolation`` if an observed put has no match.
+    more of the other missing revisions. Raises ``LinearizabilityViolation`` if an observed put has no match.
     """
     unknown_puts_by_key: defaultdict[bytes, list[Operation]] = defaultdict(list)
     for operation in sorted(unknown_writes, key=lambda op: op.call):
@@ -203,7 +200,7 @@ def _find_unmatched_unknown_writes(
             index
             for index, op in enumerate(candidates)
             if op.call <= observed.call_deadline_s
-            and observed.item.value in (None, getattr(op.action, "value", None))
+            and (observed.item.value is None or observed.item.value == getattr(op.action, "value", None))
         ]
         if not matching_indexes:
             detail = "" if observed.item.value is None else f" with value {observed.item.value[:40]!r}"

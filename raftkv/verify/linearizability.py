@@ -130,20 +130,7 @@ def _resolve_unknown_puts(operations: list[Operation]) -> list[Operation]:
     search most of its guesses (etcd's robustness tests do the same). This is only sound if no other put to
     the key has that value, and the read isn't stale.
     """
-    write_counts = Counter(
-        value
-        for op in operations
-        if op.outcome is not RecordedOutcome.FAIL and (value := getattr(op.action, "value", None)) is not None
-    )
-    # For each value with a single writer, the return time and the item of its earliest read.
-    first_reads: dict[bytes, tuple[float, Item]] = {}
-    for op in operations:
-        if isinstance(op.action, Get) and not op.is_stale_read and isinstance(op.result, ReadResult):
-            item = op.result.item
-            if item is not None and item.value is not None and write_counts[item.value] == 1:
-                earliest_end, _ = first_reads.get(item.value, (math.inf, None))
-                if op.end < earliest_end:
-                    first_reads[item.value] = (op.end, item)
+    first_reads = _find_first_reads_of_unique_values(operations)
     resolved = []
     for op in operations:
         if (
@@ -158,6 +145,23 @@ def _resolve_unknown_puts(operations: list[Operation]) -> list[Operation]:
                 op = replace(op, outcome=RecordedOutcome.OK, end=end, result=result)  # noqa: PLW2901
         resolved.append(op)
     return resolved
+
+
+def _find_first_reads_of_unique_values(operations: list[Operation]) -> dict[bytes, tuple[float, Item]]:
+    """Map each value that has a single writer to the return time and the item of its earliest read."""
+    actions = (op.action for op in operations if op.outcome is not RecordedOutcome.FAIL)
+    write_counts = Counter(action.value for action in actions if isinstance(action, Put | Cas))
+    first_reads: dict[bytes, tuple[float, Item]] = {}
+    for op in operations:
+        if not isinstance(op.result, ReadResult) or op.is_stale_read:
+            continue
+        item = op.result.item
+        if item is None or item.value is None or write_counts[item.value] != 1:
+            continue
+        earliest_end, _ = first_reads.get(item.value, (math.inf, None))
+        if op.end < earliest_end:
+            first_reads[item.value] = (op.end, item)
+    return first_reads
 
 
 def _affects_linearizability(operation: Operation) -> bool:
@@ -196,8 +200,7 @@ class _LinearizedSet(NamedTuple):
     completed_bits: int
     # Bit i is set if the i-th unknown write is linearized.
     unknown_bits: int
-    # How many operations of the *revision chain* (the completed operations that have a revision, in revision
-    # order) are linearized.
+    # How many of the operations that have a revision are linearized, and thus the rank of the next one.
     chain_position: int
 
 
@@ -217,16 +220,8 @@ class _SearchFrame(NamedTuple):
 class _LinearizationSearch:
     """The backtracking search for a linearization of the operations on one key.
 
-    Operations are identified by index: first the ``completed`` operations in order of return, then the
-    ``unknown_writes`` in order of call.
-
-    - The remaining completed operations form a doubly linked list. Linearizing unlinks an operation, and
-      backtracking links it again. The search succeeds when the list is empty.
-    - An unknown write has no return time, and never has to be linearized.
-    - If the model orders operations by revision (the store's change counter, which responses report), the
-      search follows that order, called the *revision chain*.
-    - Each combination of linearized operations and model state is cached, and explored only once per call of
-      ``try_backtracking_search``.
+    Operations are identified by their index in ``completed + unknown_writes``. The search succeeds when all
+    completed operations are linearized; unknown writes are optional.
 
     After a failure, ``longest_order`` is the longest valid order that was found, and ``stuck_operations`` are
     the operations that couldn't extend it.
@@ -251,14 +246,15 @@ class _LinearizationSearch:
         # i if even that call is too late.
         self._earliest_calls_s = list(accumulate((op.call for op in reversed(self.completed)), min))
         self._earliest_calls_s.reverse()
-        chain_indexes = self._sort_indexes_by_revision() if model.orders_by_revision else []
-        self._revision_chain = [self.completed[index] for index in chain_indexes]
-        # Each completed operation's position in the chain, or None if it isn't in the chain.
+        # Operations whose responses report a revision must be linearized in that order. Others have no rank.
+        indexes_by_revision = self._sort_indexes_by_revision() if model.orders_by_revision else []
+        self._revision_chain = [self.completed[index] for index in indexes_by_revision]
         self._chain_positions: list[int | None] = [None] * len(self.completed)
-        for position, index in enumerate(chain_indexes):
-            self._chain_positions[index] = position
+        for rank, index in enumerate(indexes_by_revision):
+            self._chain_positions[index] = rank
         self._previous_equivalent_masks = self._compute_previous_equivalent_masks()
-        # The circular linked list of remaining completed operations. ``len(completed)`` is its sentinel.
+        # A circular doubly linked list of the completed operations that aren't linearized yet.
+        self._sentinel = len(self.completed)
         self._next: list[int] = []
         self._previous: list[int] = []
 
@@ -300,9 +296,8 @@ class _LinearizationSearch:
         return previous_masks
 
     def _reset_linked_list(self) -> None:
-        sentinel = len(self.completed)
-        self._next = [*range(1, sentinel + 1), 0]
-        self._previous = [sentinel, *range(sentinel)]
+        self._next = [*range(1, self._sentinel + 1), 0]
+        self._previous = [self._sentinel, *range(self._sentinel)]
 
     def _unlink(self, index: int) -> None:
         self._next[self._previous[index]] = self._next[index]
@@ -349,11 +344,10 @@ class _LinearizationSearch:
         if not self.completed[write_index].has_changed_store:
             return True
         # Find the remaining operation with the earliest return, apart from this write and its reads.
-        sentinel = len(self.completed)
-        other_index = self._next[sentinel]
+        other_index = self._next[self._sentinel]
         while other_index == write_index or other_index in read_indexes:
             other_index = self._next[other_index]
-        return other_index == sentinel or all(
+        return other_index == self._sentinel or all(
             self.completed[index].call <= self.completed[other_index].end for index in read_indexes
         )
 
@@ -362,16 +356,16 @@ class _LinearizationSearch:
         completed_count = remaining_count = len(self.completed)
         self._reset_linked_list()
         state: Hashable = self._model.initial
-        cache: set[tuple[_LinearizedSet, Hashable]] = set()
+        visited: set[tuple[_LinearizedSet, Hashable]] = set()
         stack: list[_SearchFrame] = []
         linearized = _NOTHING_LINEARIZED
         unknown_streak = 0
         iterations = 0
-        candidates = self._iter_candidates(state, linearized, unknown_streak < max_unknown_streak)
+        candidates = self._iter_candidates(state, linearized, try_unknown=max_unknown_streak > 0)
         while remaining_count:
             iterations += 1
             if iterations % _STEPS_PER_LIMIT_CHECK == 0:
-                self._check_limits(len(cache))
+                self._check_limits(len(visited))
             candidate = next(candidates, None)
             if candidate is None:
                 # Dead end: undo the last choice.
@@ -386,9 +380,9 @@ class _LinearizationSearch:
                 continue
             index, next_state = candidate
             next_linearized = self._add_to_linearized_set(linearized, index)
-            if (next_linearized, next_state) in cache:
+            if (next_linearized, next_state) in visited:
                 continue
-            cache.add((next_linearized, next_state))
+            visited.add((next_linearized, next_state))
             stack.append(_SearchFrame(index, state, linearized, unknown_streak, candidates))
             is_completed = index < completed_count
             if is_completed:
@@ -399,12 +393,13 @@ class _LinearizationSearch:
                 unknown_streak += 1
             state = next_state
             linearized = next_linearized
-            candidates = self._iter_candidates(state, linearized, unknown_streak < max_unknown_streak)
+            try_unknown = unknown_streak < max_unknown_streak
+            candidates = self._iter_candidates(state, linearized, try_unknown=try_unknown)
         return True
 
     def _add_to_linearized_set(self, linearized: _LinearizedSet, index: int) -> _LinearizedSet:
         """Return ``linearized`` with ``index`` added. Call this before unlinking ``index``."""
-        first_remaining, completed_bits, unknown_bits, chain_position = linearized
+        first_remaining, completed_bits, unknown_bits, next_revision_rank = linearized
         if index >= len(self.completed):
             unknown_bits |= 1 << (index - len(self.completed))
         else:
@@ -414,8 +409,8 @@ class _LinearizationSearch:
                 first_remaining = self._next[index]
                 completed_bits >>= first_remaining - index
             if self._chain_positions[index] is not None:
-                chain_position += 1
-        return _LinearizedSet(first_remaining, completed_bits, unknown_bits, chain_position)
+                next_revision_rank += 1
+        return _LinearizedSet(first_remaining, completed_bits, unknown_bits, next_revision_rank)
 
     def _iter_candidates(
         self, state: Hashable, linearized: _LinearizedSet, try_unknown: bool
@@ -426,11 +421,10 @@ class _LinearizationSearch:
         set.
         """
         step = self._model.step
-        chain_position = linearized.chain_position
+        next_rank = linearized.chain_position
         candidates = []
         for index in self._iter_eligible_indexes():
-            # An operation of the chain may only be linearized when it is the next one in the chain.
-            if self._chain_positions[index] in (None, chain_position):
+            if self._chain_positions[index] in (None, next_rank):
                 next_state = step(state, self.completed[index])
                 # An operation that writes nothing gains nothing from being postponed, so it is the only
                 # candidate. That doesn't apply to a put of the current value, which would change the state if
@@ -448,10 +442,8 @@ class _LinearizationSearch:
         self, state: Hashable, linearized: _LinearizedSet
     ) -> Iterator[tuple[int, Hashable]]:
         """Yield ``(index, resulting state)`` for each unknown write that can take effect next."""
-        chain_position = linearized.chain_position
-        next_in_chain = (
-            self._revision_chain[chain_position] if chain_position < len(self._revision_chain) else None
-        )
+        rank = linearized.chain_position
+        next_by_revision = self._revision_chain[rank] if rank < len(self._revision_chain) else None
         earliest_return_at_s = self._get_earliest_remaining_return_s()
         for write_index, write in enumerate(self.unknown_writes):
             if write.call > earliest_return_at_s:
@@ -463,21 +455,19 @@ class _LinearizationSearch:
             next_state = self._model.step(state, write)
             if next_state is None:
                 continue
-            # An applied write uses up a revision, which must not rule out the chain's next operation.
-            if next_in_chain is None or self._model.can_be_followed_by(next_state, next_in_chain):
+            # An applied write uses up a revision, which must not contradict the next reported revision.
+            if next_by_revision is None or self._model.can_be_followed_by(next_state, next_by_revision):
                 yield len(self.completed) + write_index, next_state
 
     def _get_earliest_remaining_return_s(self) -> float:
-        sentinel = len(self.completed)
-        first_remaining = self._next[sentinel]
-        return math.inf if first_remaining == sentinel else self.completed[first_remaining].end
+        first_remaining = self._next[self._sentinel]
+        return math.inf if first_remaining == self._sentinel else self.completed[first_remaining].end
 
     def _iter_eligible_indexes(self) -> Iterator[int]:
         """Yield the index of each remaining completed operation that is eligible to come next."""
-        sentinel = len(self.completed)
-        index = self._next[sentinel]
+        index = self._next[self._sentinel]
         earliest_return_at_s = self._get_earliest_remaining_return_s()
-        while index < sentinel and self._earliest_calls_s[index] <= earliest_return_at_s:
+        while index != self._sentinel and self._earliest_calls_s[index] <= earliest_return_at_s:
             if self.completed[index].call <= earliest_return_at_s:
                 yield index
             index = self._next[index]
@@ -489,7 +479,7 @@ class _LinearizationSearch:
         operations = [*self.completed, *self.unknown_writes]
         self.longest_order = tuple(operations[frame.operation_index] for frame in stack)
         stuck = [self.completed[index] for index in self._iter_eligible_indexes()]
-        # Include the next operation of the chain, which may have been called too late to be eligible.
+        # Include the next operation by revision, which may have been called too late to be eligible.
         if linearized.chain_position < len(self._revision_chain):
             stuck.append(self._revision_chain[linearized.chain_position])
         self.stuck_operations = tuple(dict.fromkeys(stuck))

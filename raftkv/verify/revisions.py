@@ -1,23 +1,16 @@
-"""A fast consistency check of a whole history, based on revisions.
+"""A fast linearizability check of a recorded history, based on revisions.
 
-The store's *revision* counts its changes. Every response carries the revision at which its operation took
-effect, so the order of operations is already known and only needs to be validated:
+Every response carries the revision at which its operation took effect, so the order of operations is already
+known and only needs to be validated:
 
-1. No two writes have the same revision. Revisions start at 1, and a gap must belong to an *unknown write* (a
-   write with an unknown outcome; see ``gaps.py``).
-2. Real-time order: an operation's revision is at least the highest revision returned before its call. A
-   write's revision is strictly higher. Stale reads are exempt.
-3. Every response (reads, pages, failed and successful conditions, versions) matches the store after replaying
-   all writes up to its revision. This includes stale reads, which show a past state.
+1. Writes have unique revisions, starting at 1. Gaps must belong to writes with an unknown outcome.
+2. The revisions respect real-time order.
+3. Every response, even that of a stale read, matches a replay of all writes up to its revision.
 
-The store must start empty, and the history must include all writes, except those whose revisions are passed
-to ``check`` separately. Operations without a revision aren't checked. An ``Item`` is a key's value and
-metadata; a field that is None wasn't observed.
-
-A legal history is never rejected, but an illegal one may pass. Suppose that a key is put at revision 4, and a
-read at revision 6 finds it absent. If no response explains revision 5, and a delete of that key timed out,
-the delete may have taken effect at revision 5. This check accepts anything that such an unknown write could
-explain; the search in ``linearizability`` checks such cases more strictly, one key at a time.
+A legal history is never rejected, but an illegal one may pass, because this check accepts anything that a
+write with an unknown outcome could explain (``gaps.py``). For example, a key that was put at revision 4 may
+be absent at revision 6, if no write reported revision 5 and a delete of that key timed out. The search in
+``linearizability`` checks such cases more strictly, one key at a time.
 """
 
 from __future__ import annotations
@@ -47,14 +40,17 @@ from raftkv.verify.verdict import LINEARIZABLE, LinearizabilityViolation, Verdic
 
 
 def check(history: Iterable[Operation], others: Collection[int] = frozenset()) -> Verdict:
-    """Check a history by its revisions. ``others`` are the revisions of writes outside the history."""
+    """Check a history that starts with an empty store. Operations without a revision aren't checked.
+
+    The history must include all writes, except those whose revisions are in ``others``.
+    """
     operations = list(history)
     completed = [op for op in operations if op.outcome is RecordedOutcome.OK and op.revision is not None]
-    unknown_writes = [
+    indeterminate_writes = [
         op for op in operations if op.outcome is RecordedOutcome.UNKNOWN and not op.is_read_only
     ]
-    # A completed write whose revision wasn't observed is treated as an unknown write.
-    unknown_writes += [
+    # A successful write whose revision wasn't recorded can't be placed in the order either.
+    indeterminate_writes += [
         op
         for op in operations
         if op.outcome is RecordedOutcome.OK and op.revision is None and op.has_changed_store
@@ -66,7 +62,7 @@ def check(history: Iterable[Operation], others: Collection[int] = frozenset()) -
             revision = next(iter(conflicting_revisions))
             reason = f"a write has revision {revision}, which is another client's"
             raise LinearizabilityViolation(reason, writes_by_revision[revision])
-        gaps = match_missing_revisions(writes_by_revision, completed, unknown_writes, others)
+        gaps = match_missing_revisions(writes_by_revision, completed, indeterminate_writes, others)
         _replay_and_check_responses(writes_by_revision, completed, gaps)
     except LinearizabilityViolation as violation:
         return violation.verdict
@@ -86,7 +82,7 @@ def _get_key(operation: Operation) -> bytes:
 def _replay_and_check_responses(
     writes_by_revision: dict[int, Operation], completed: list[Operation], gaps: RevisionGaps
 ) -> None:
-    """Check rule 3: replay the writes, and check each other operation after the last write that it sees."""
+    """Replay the writes, and check every other operation after the last write that it sees."""
     replayer = _HistoryReplayer(gaps)
     non_mutating = deque(sorted((op for op in completed if not op.has_changed_store), key=_get_revision))
     for revision in sorted({*writes_by_revision, *gaps.observed_puts}):
@@ -116,17 +112,17 @@ def _index_writes_by_revision(completed: list[Operation]) -> dict[int, Operation
 
 
 def _check_real_time_order(completed: list[Operation]) -> None:
-    """Check rule 2 of the module docstring. Stale reads are exempt."""
+    """Check that no operation, except a stale read, is ordered before one that returned before its call."""
     by_return_time = sorted(completed, key=lambda op: op.end)
     # The operation with the highest revision among those that returned before the current call.
     highest_returned: Operation | None = None
-    position = 0
+    returned_count = 0
     for operation in sorted(completed, key=lambda op: op.call):
-        while by_return_time[position].end < operation.call:
-            returned = by_return_time[position]
+        while by_return_time[returned_count].end < operation.call:
+            returned = by_return_time[returned_count]
             if highest_returned is None or _get_revision(returned) > _get_revision(highest_returned):
                 highest_returned = returned
-            position += 1
+            returned_count += 1
         if highest_returned is None or operation.is_stale_read:
             continue
         revision = _get_revision(operation)
@@ -141,8 +137,9 @@ def _check_real_time_order(completed: list[Operation]) -> None:
 
 @dataclass(slots=True)
 class _KnownKeyState:
-    """A key's last known ``item`` (None if absent), and the operation whose response showed it."""
+    """A key's last known state, and the operation whose response showed it."""
 
+    # None if the key is absent. Within an ``Item``, fields that no response has shown are None.
     item: Item | None
     known_at_revision: int
     observed_by: Operation | None
@@ -158,7 +155,7 @@ class _HistoryReplayer:
         self._existing_keys: list[bytes] = []
 
     def apply_observed_put(self, revision: int) -> None:
-        """Check and apply the unknown put at ``revision``, whose effect another response revealed."""
+        """Check and apply a put that didn't report ``revision`` itself, but shows up in another response."""
         put = self._gaps.observed_puts[revision]
         item = self._check_version_and_infer_metadata(put.key, put.item, revision, put.observed_by)
         self._set_key_state(put.key, item, revision, put.observed_by)
@@ -170,7 +167,7 @@ class _HistoryReplayer:
         if not isinstance(action, Put | Delete):
             raise ValueError(f"not an operation of a key-value store: {action}")
         state = self._get_key_state(action.key)
-        may_have_changed = self._gaps.may_contain_write(action.key, state.known_at_revision, revision - 1)
+        may_have_changed = self._may_have_changed(action.key, up_to_revision=revision - 1)
         if not may_have_changed and not _condition_holds(action.condition, state.item):
             raise self._make_violation(operation, state, "a write was applied, but its condition didn't hold")
         if isinstance(action, Delete):
@@ -190,7 +187,7 @@ class _HistoryReplayer:
         previous = state.item
         version = item.version
         create_revision = item.create_revision
-        if not self._gaps.may_contain_write(key, state.known_at_revision, revision - 1):
+        if not self._may_have_changed(key, up_to_revision=revision - 1):
             expected_version: int | None = None
             if previous is None:
                 expected_version = 1
@@ -234,7 +231,7 @@ class _HistoryReplayer:
             self._check_and_record_key(key, item, revision, operation)
         state = self._get_key_state(key)
         condition = getattr(operation.action, "condition", None)
-        may_have_changed = self._gaps.may_contain_write(key, state.known_at_revision, revision)
+        may_have_changed = self._may_have_changed(key, up_to_revision=revision)
         if not may_have_changed and _condition_holds(condition, state.item, if_unknown=False):
             raise self._make_violation(operation, state, "rejected, although its condition held")
 
@@ -243,12 +240,10 @@ class _HistoryReplayer:
     ) -> None:
         """Check that ``key`` can be ``item`` (None: absent) at ``revision``, and record the observation."""
         state = self._get_key_state(key)
-        # An unknown write can explain this response only if it shows no mod revision, because every put whose
-        # revision was observed has already been replayed.
+        # A gap in the revisions can explain this response only if it shows no mod revision, because every put
+        # with a known revision has already been replayed.
         lacks_mod_revision = item is None or item.mod_revision is None
-        if lacks_mod_revision and self._gaps.may_contain_write(
-            key, state.known_at_revision, revision, only_deletes=item is None
-        ):
+        if lacks_mod_revision and self._may_have_changed(key, revision, only_deletes=item is None):
             self._set_key_state(key, item, revision, operation)
             return
         merged = _merge_items(state.item, item)
@@ -270,6 +265,7 @@ class _HistoryReplayer:
             raise LinearizabilityViolation("a page's keys are out of order or repeated", operation)
         if len(keys) > request.limit or any(not _is_in_page_range(request, key) for key in keys):
             raise LinearizabilityViolation("a page has keys outside its range, or too many", operation)
+
         for key, item in result.items:
             self._check_and_record_key(key, item, revision, operation)
         listed_keys = set(keys)
@@ -277,18 +273,22 @@ class _HistoryReplayer:
         for key in covered_keys:
             if key not in listed_keys:
                 self._check_and_record_key(key, None, revision, operation)
-        # If any revision is unaccounted for, an unknown write may have created a further key.
+
+        # If any revision is unaccounted for, its write may have created a further key.
         if result.more and not keys_beyond_page and not self._gaps.unobserved_revisions:
             raise LinearizabilityViolation(
                 "a page says that there are more keys, but there are none", operation
             )
         if result.more is False and keys_beyond_page:
-            state = self._get_key_state(keys_beyond_page[0])
-            if not self._gaps.may_contain_write(
-                keys_beyond_page[0], state.known_at_revision, revision, only_deletes=True
-            ):
-                reason = f"a page says that there are no more keys, but {keys_beyond_page[0]!r} follows"
-                raise self._make_violation(operation, state, reason)
+            next_key = keys_beyond_page[0]
+            if not self._may_have_changed(next_key, revision, only_deletes=True):
+                reason = f"a page says that there are no more keys, but {next_key!r} follows"
+                raise self._make_violation(operation, self._get_key_state(next_key), reason)
+
+    def _may_have_changed(self, key: bytes, up_to_revision: int, *, only_deletes: bool = False) -> bool:
+        """Return whether a write with an unknown outcome may have changed ``key`` since it was last seen."""
+        known_at_revision = self._get_key_state(key).known_at_revision
+        return self._gaps.may_contain_write(key, known_at_revision, up_to_revision, only_deletes=only_deletes)
 
     def _get_key_state(self, key: bytes) -> _KnownKeyState:
         return self._key_states.get(key) or _KnownKeyState(item=None, known_at_revision=0, observed_by=None)
@@ -307,10 +307,9 @@ class _HistoryReplayer:
         self, operation: Operation, state: _KnownKeyState, reason: str
     ) -> LinearizabilityViolation:
         """Build a violation that blames ``operation``, and the operation that established ``state``."""
-        other_culprits = (
-            [] if state.observed_by is None or state.observed_by is operation else [state.observed_by]
-        )
-        return LinearizabilityViolation(reason, *other_culprits, operation)
+        if state.observed_by is None or state.observed_by is operation:
+            return LinearizabilityViolation(reason, operation)
+        return LinearizabilityViolation(reason, state.observed_by, operation)
 
 
 def _merge_items(expected: Item | None, observed: Item | None) -> Item | None:

@@ -96,10 +96,10 @@ from raftkv.state_machine.commands.results import (
 )
 from raftkv.state_machine.store.row import Item
 
-# Two thresholds keep a log entry short. Both are fractions of ``SHORT_COMMAND_STEPS`` (about 10 ms of work),
-# or of the entry's work limit if that is lower. After 1/8, the entry stops revoking expired leases.
+# To stay short, a log entry stops revoking expired leases once it has used 1/8 of ``SHORT_COMMAND_STEPS``
+# (about 10 ms of work), or of its work limit if that is lower.
 _EXPIRY_WORK_DIVISOR = 8
-# After 1/4, it postpones all commands, except for lease renewals and those that are exempt from the budget.
+# Once it has used 1/4, it postpones commands, except for lease renewals and those exempt from the budget.
 _POSTPONE_WORK_DIVISOR = 4
 
 # Reading a range costs one extra step per this many keys that the command has already changed.
@@ -117,7 +117,7 @@ _AUTO_LEASE_ID = 0
 _CLAIM_SUFFIX = b"/claim"  # "q/job1/claim": a worker has claimed "q/job1"
 _WAITER_PREFIX = b"waiting/"  # "q/waiting/w1": worker w1 is waiting for a job
 _WAITER_PREFIX_END = b"waiting0"  # "0" is the character after "/"
-_RECEIPT_PREFIX = b"handed/"  # "q/handed/7": a *receipt*, which tells the worker with lease 7 its job
+_RECEIPT_PREFIX = b"handed/"  # "q/handed/7": the job assigned to the worker with lease 7
 _MAX_RECEIPT_BYTES = 2048
 
 # Each claim increases a job's version, so version 1 means that the job was never claimed.
@@ -302,15 +302,15 @@ class StoreModel:
 
     def _renew_lease(self, lease_id: int) -> LeaseResult:
         lease = self._leases[lease_id]
-        expires_ms = self._time_ms + lease.ttl_ms
-        self._leases = {**self._leases, lease_id: lease._replace(expires_at_ms=expires_ms)}
-        return LeaseResult(lease_id, lease.ttl_ms, expires_ms)
+        expires_at_ms = self._time_ms + lease.ttl_ms
+        self._leases = {**self._leases, lease_id: lease._replace(expires_at_ms=expires_at_ms)}
+        return LeaseResult(lease_id, lease.ttl_ms, expires_at_ms)
 
     def _execute_in_batch(self, command: Command, budget: ModelWorkBudget) -> Result:
         if is_budget_exempt(command):
             return self._execute_atomically(command, _UNLIMITED_BUDGET)
         # The batch's fixed cost per command already covers a read of less than a KiB.
-        if isinstance(command, Get) and not compute_read_cost([self._get_key_state(command.key)]):
+        if isinstance(command, Get) and compute_read_cost([self._get_key_state(command.key)]) == 0:
             return self._execute_atomically(command, _UNLIMITED_BUDGET)
         return self._execute_with_budget(command, budget)
 
@@ -500,7 +500,8 @@ class StoreModel:
     def _assign_job_to_waiter(self, start: bytes, end: bytes | None) -> ClaimResult:
         """Assign the first unclaimed job to the first waiter, unless the job has been claimed before.
 
-        Waiters may be dead, and a job that passed through many of them would seem to have crashed them.
+        A waiter may already be dead. Repeated claims for dead waiters would make the job look as if it
+        crashes its workers.
         """
         waiters = self._read_range(start + _WAITER_PREFIX, start + _WAITER_PREFIX_END)
         if not waiters:
@@ -511,8 +512,8 @@ class StoreModel:
             return ClaimResult(claimed=None, revision=self._current_revision)
         self._stage_delete(waiter_key)
         job = self._mark_job_claimed(job_key, waiter.lease)
-        receipt_key = start + _RECEIPT_PREFIX + b"%d" % waiter.lease
-        self._stage_write(receipt_key, _encode_receipt(job_key, job.value), waiter.lease)
+        assignment_key = start + _RECEIPT_PREFIX + b"%d" % waiter.lease
+        self._stage_write(assignment_key, _encode_receipt(job_key, job.value), waiter.lease)
         # The result omits the job's value, which only the waiter needs.
         return ClaimResult((job_key, job._replace(value=b"")), self._current_revision)
 
@@ -602,32 +603,29 @@ class StoreModel:
             )
 
     def _evaluate_compare(self, compare: Compare) -> bool:
-        key = compare.key
-        end = compare.end
-        target = compare.target
-        relation = compare.relation
-        operand = compare.operand
-        # An ``end`` of None compares a single key, and b"" a range without an upper bound.
-        if end is None:
-            current = self._get_key_state(key)
-            if target == CompareTarget.VALUE:
-                self._budget.spend(compute_read_cost([current]))
-            return _is_comparison_true(current, target, relation, operand)
+        if compare.end is not None:
+            return self._evaluate_range_compare(compare)
+        current = self._get_key_state(compare.key)
+        if compare.target == CompareTarget.VALUE:
+            self._budget.spend(compute_read_cost([current]))
+        return _is_comparison_true(current, compare)
+
+    def _evaluate_range_compare(self, compare: Compare) -> bool:
+        """Return whether the comparison holds for every key of its range. An empty ``end`` is unbounded."""
         self._budget.spend(RANGE_COST)
-        rows = self._read_range(key, end or None)
+        rows = self._read_range(compare.key, compare.end or None)
         visited = []
         holds = True
         if not rows:
             # An empty range is compared like a single absent key.
-            holds = _is_comparison_true(ABSENT, target, relation, operand)
+            holds = _is_comparison_true(ABSENT, compare)
         for _, key_state in rows:
             visited.append(key_state)
-            holds = _is_comparison_true(key_state, target, relation, operand)
-
+            holds = _is_comparison_true(key_state, compare)
             # For EXISTS, the first row decides, because all other rows exist, too.
-            if not holds or target == CompareTarget.EXISTS:
+            if not holds or compare.target == CompareTarget.EXISTS:
                 break
-        read_cost = compute_read_cost(visited) if target == CompareTarget.VALUE else 0
+        read_cost = compute_read_cost(visited) if compare.target == CompareTarget.VALUE else 0
         self._budget.spend_on_range_scan(ROW_VISIT_COST * len(visited) + read_cost)
         return holds
 
@@ -639,7 +637,7 @@ def _encode_receipt(job_key: bytes, job_value: bytes) -> bytes:
     return b"%d:" % len(job_key) + job_key + job_value
 
 
-def _is_comparison_true(key_state: KeyVersion, target: int, relation: int, operand: bytes | int) -> bool:
+def _is_comparison_true(key_state: KeyVersion, compare: Compare) -> bool:
     actual: Any = {
         CompareTarget.VALUE: key_state.value,
         CompareTarget.VERSION: key_state.version,
@@ -647,8 +645,8 @@ def _is_comparison_true(key_state: KeyVersion, target: int, relation: int, opera
         CompareTarget.MOD_REVISION: key_state.mod_revision,
         CompareTarget.LEASE: key_state.lease,
         CompareTarget.EXISTS: int(key_state.value is not None),
-    }[CompareTarget(target)]
-    return actual is not None and bool(_COMPARISON_FUNCTIONS[relation](actual, operand))
+    }[CompareTarget(compare.target)]
+    return actual is not None and bool(_COMPARISON_FUNCTIONS[compare.relation](actual, compare.operand))
 
 
 def _is_condition_met(kind: int, revisions: Sequence[int], mod_revision: int) -> bool:

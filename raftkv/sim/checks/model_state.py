@@ -1,10 +1,4 @@
-"""Data structures of the reference model (``model.py``): key history, idempotency results and work budgets.
-
-The key history is never compacted, so a node can be compared with the model at any earlier revision.
-
-A *row* is the encoded form of a key's version: a header, an optional lease id, and the value. Costs and
-budgets are measured in *steps*, an abstract unit of work.
-"""
+"""The state of the reference model (``model.py``): key history, idempotency results and work budgets."""
 
 from __future__ import annotations
 
@@ -26,7 +20,7 @@ from raftkv.state_machine.commands.operations import Delete, Put
 # The cost of returning or removing a row.
 ROW_VISIT_AND_FETCH_COST = ROW_VISIT_COST + ROW_FETCH_COST
 
-# The sizes of a row's header and of its lease id.
+# The real store encodes a key's version as a row: a header, an optional lease id, and the value.
 _HEADER_BYTES = 28
 _LEASE_BYTES = 8
 _KIB = 1024
@@ -52,7 +46,7 @@ KeyChange = tuple[int, bytes, KeyVersion, KeyVersion]
 
 
 class KeyspaceHistory:
-    """The versions of all keys at every revision."""
+    """The versions of all keys. It is never compacted, so nodes can be checked at any earlier revision."""
 
     def __init__(self) -> None:
         # ``changes[r - 1]`` maps each key that revision r changed to its versions (before, after).
@@ -99,6 +93,7 @@ class KeyspaceHistory:
                 self.checksum = self._compute_next_checksum(self.checksum, key, after)
 
     def _compute_next_checksum(self, checksum: int, key: bytes, new: KeyVersion) -> int:
+        """Extend ``checksum`` with one change, encoded as in the real store."""
         if new.value is None:
             return crc32(key, checksum ^ self.revision)
         lease_id = pack("<Q", new.lease) if new.lease else b""
@@ -121,7 +116,7 @@ class ModelClientRecord(NamedTuple):
 
     # The cluster time of the client's latest command.
     last_used_at_ms: int
-    # The client has *released* all lower sequence numbers: it won't retry their commands.
+    # The client won't retry commands with lower sequence numbers.
     low_watermark: int
     results: Mapping[int, ModelStoredResult]  # by sequence number
 
@@ -148,25 +143,24 @@ class IdempotencyModel:
         """
         if isinstance(command, IdempotentCommand):
             stored_keys = list(self.results_by_key)
-            bare_key = command.idempotency_key
+            unscoped_key = command.idempotency_key
         else:
             stored_keys = list(self.clients)
-            bare_key = command.client
-        exact_key = f"{user}\n{bare_key}" if user else bare_key
+            unscoped_key = command.client
+        exact_key = f"{user}\n{unscoped_key}" if user else unscoped_key
         if exact_key in stored_keys:
             return exact_key
         if user:
-            return bare_key if bare_key in stored_keys else exact_key
-        matches_of_any_user = [key for key in stored_keys if key.endswith(f"\n{bare_key}")]
-        return min(matches_of_any_user, default=exact_key)
+            return unscoped_key if unscoped_key in stored_keys else exact_key
+        matching_keys = [key for key in stored_keys if key.endswith(f"\n{unscoped_key}")]
+        return min(matching_keys, default=exact_key)
 
     def advance_watermark(self, scoped_key: str, command: SequencedCommand, time_ms: int) -> None:
-        """Update a known client's low watermark and last use, and discard the results that it released."""
+        """Update a known client's low watermark and last use, and discard the results below the watermark."""
         client = self.clients.get(scoped_key)
         if client is None:
             return
-        reported_watermark = command.low
-        low_watermark = max(reported_watermark, client.low_watermark)
+        low_watermark = max(command.low, client.low_watermark)
         results = {seq: stored for seq, stored in client.results.items() if seq >= low_watermark}
         self.clients = {**self.clients, scoped_key: ModelClientRecord(time_ms, low_watermark, results)}
 
@@ -200,7 +194,7 @@ class ModelBudgetExceeded(Exception):
 
 
 class ModelWorkBudget:
-    """The work budget of one command, measured in steps.
+    """The work budget of one command, in abstract units of work (steps).
 
     The model shares the cost constants of ``state_machine/commands/cost.py``, but implements the rules
     independently, here and in ``model.py``:

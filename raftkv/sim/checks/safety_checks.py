@@ -3,17 +3,7 @@
 They cover the safety properties of the Raft paper (figure 3), durability, and the validity of membership
 changes. A failed check raises ``InvariantViolation``.
 
-The frequent checks are incremental: their cost depends on what has changed, not on the size of the logs. For
-example, log matching follows by induction from the check that an (index, term) pair always identifies the
-same entry and the same predecessor.
-
-Terms:
-
-- A *turn* is one iteration of a node's main loop. Its output, a ``Ready``, holds the messages to send, the
-  state to persist and the entries to apply.
-- An *incarnation* counts a node's starts. The membership *registers* each member's incarnation and data
-  directory id, so that a replaced disk can be detected.
-- ``world.probes`` counts rare events, to measure coverage. The *story* is a readable timeline of the run.
+The frequent checks are incremental: their cost depends on what has changed, not on the size of the logs.
 """
 
 from __future__ import annotations
@@ -69,47 +59,36 @@ class SafetyChecker:
     ) -> None:
         """Create a checker that appends each newly committed entry, from index 1, to ``committed``."""
         self._world = world
-        # The simulator's record of what each node's disk must contain.
         self._expected_disks = durable_states
         self._initial_membership = initial_membership
-
-        # Nodes for which a forced promotion to voter was requested.
         self.force_promoted: set[NodeId] = set()
+
         self.on_election: Callable[[NodeId], None] = lambda leader: None
+        self.on_commit: Callable[[NodeId], None] = lambda first_committer: None
 
-        # Called with the first node that commits an entry.
-        self.on_commit: Callable[[NodeId], None] = lambda node: None
         self.committed = committed
-
-        # ``batch_count_at_index[i]`` is the number of command batches (``BATCH`` entries) in the log up to
-        # index i.
+        # ``batch_count_at_index[i]`` is the number of ``BATCH`` entries in the log up to index i.
         self.batch_count_at_index: list[int] = [0]
-
         # ``_commit_terms[i - 1]`` is the term of the node that first committed index i.
         self._commit_terms: list[Term] = []
-
-        # The voter set, or the old and the new set during joint consensus. A majority of each set must have
-        # all committed entries.
+        # A majority of each set must have all committed entries. There are two sets during joint consensus.
         self._voter_sets = initial_membership.voter_sets
-        self._leaders_by_term: dict[Term, NodeId] = {}
 
         # (index, term) -> (entry, term of the previous entry)
         self._seen_entries: dict[tuple[int, int], tuple[Entry, int]] = {}
         self._paxos_checker = PaxosChecker(world, self._seen_entries)
+
+        self._leaders_by_term: dict[Term, NodeId] = {}
         # (term, voter) -> candidate
         self._votes: dict[tuple[Term, NodeId], NodeId] = {}
-
         # The nodes to which each term's leader has sent a ``TimeoutNow``.
         self._timeout_now_targets: dict[Term, set[NodeId]] = {}
-        # The remaining fields hold the last observed state of each node.
+
+        # The last observed state of each node.
         self._commit_indexes: dict[NodeId, Index] = {}
-
-        # The log boundary: the entry immediately before the first entry of the node's log.
-        self._log_boundaries: dict[NodeId, SnapshotMeta] = {}
+        self._log_boundaries: dict[NodeId, SnapshotMeta] = {}  # The entry just before the log's first.
         self._memberships: dict[NodeId, Membership] = {}
-
-        # Each leader's ongoing leadership transfer, and the last index of its log.
-        self._transfers: dict[NodeId, tuple[LeaderTransfer, Index]] = {}
+        self._transfers: dict[NodeId, tuple[LeaderTransfer, Index]] = {}  # With the leader's last log index.
 
     @property
     def election_count(self) -> int:
@@ -169,7 +148,8 @@ class SafetyChecker:
             disk.hard_state, disk.entries = recovered
         if incarnation <= disk.incarnation:
             raise InvariantViolation(f"{name} starts as incarnation {incarnation} after {disk.incarnation}")
-        if recovered != disk.predict_recovery(snapshot):
+        matches_synced_state = recovered == disk.predict_recovery(snapshot)
+        if not matches_synced_state:
             if recovered != disk.with_in_flight_writes().predict_recovery(snapshot):
                 raise InvariantViolation(
                     f"durability: {name} recovers {startup.hard_state} and {len(entries)} entries, but "
@@ -180,9 +160,7 @@ class SafetyChecker:
         disk.incarnation = incarnation
         disk.in_flight_writes = []
         disk.newest_snapshot_index = snapshot.index if snapshot else Index(0)
-
-        # ``log_restart_index`` is the lowest snapshot index that a later startup may use: the start of the
-        # log on disk. This replaces any estimate made by ``ExpectedDiskState.record_interrupted_startup``.
+        # This exact value replaces any estimate made by ``ExpectedDiskState.record_interrupted_startup``.
         disk.log_restart_index = startup.wal_boundary.index
         self._commit_indexes.pop(name, None)
         self._memberships.pop(name, None)
@@ -233,7 +211,7 @@ class SafetyChecker:
             raise InvariantViolation(f"{name} begins its log after {boundary}, which was never committed")
 
     def on_entries_replaced(self) -> None:
-        """Check that a majority still has the committed entries after a disk's entries were replaced."""
+        """Check that a majority still has the committed entries after a log was truncated or recovered."""
         self._world.probes["conflicting suffix cut"] += 1
         if self.committed:
             self._check_committed_entries_durable()
@@ -247,7 +225,7 @@ class SafetyChecker:
             )
 
     def check_turn(self, node: ConsensusNode, ready: Ready) -> None:
-        """Check the invariants after a turn of ``node`` has produced ``ready``."""
+        """Check the invariants after one iteration of the node's main loop, whose output is ``ready``."""
         name = node.node_id
         role = node.role
         if isinstance(role, Leader):
@@ -307,8 +285,8 @@ class SafetyChecker:
         votes = {voter: self._votes.get((term, voter)) for voter in self._expected_disks}
         # The leader's own vote is read from its disk, because a single node sends no messages.
         votes[name] = self._expected_disks[name].hard_state.voted_for
-        # Use the membership just before the leader's first entry. The one from its previous turn may be
-        # outdated, because a Paxos candidate can receive membership entries together with the winning vote.
+        # Use the membership just before the leader's first entry. The last observed one may be outdated,
+        # because in a Paxos-style election, the winning vote can carry membership entries.
         membership_at_election = node.membership_at(Index(leader.term_start_index - 1))
         check_election_quorum(name, membership_at_election, votes)
         # A node may win its election late, after later terms have committed more entries. It only needs the
@@ -333,7 +311,7 @@ class SafetyChecker:
         if transfer is None:
             self._transfers.pop(name, None)
         else:
-            # One transfer may end and the next begin in the same turn, with new entries in between.
+            # One transfer may end and the next begin in the same iteration, with new entries in between.
             previous_transfer, previous_last_index = self._transfers.get(name, (None, last_index))
             if previous_transfer is transfer and previous_last_index != last_index:
                 raise InvariantViolation(f"transfer: {name} appends {last_index} during a transfer")
@@ -357,6 +335,10 @@ class SafetyChecker:
             raise InvariantViolation(f"transfer: {leader} was never the leader of term {term}")
 
     def _check_log_matching(self, node: ConsensusNode, entries: Sequence[Entry]) -> None:
+        """Check that an (index, term) pair always identifies the same entry and the same predecessor.
+
+        Log matching follows by induction.
+        """
         previous_term = node.log.term_at(Index(entries[0].index - 1)) or 0
         for entry in entries:
             recorded = self._seen_entries.setdefault((entry.index, entry.term), (entry, previous_term))
@@ -408,8 +390,7 @@ class SafetyChecker:
         self._world.trace(f"{name}@{node.current_term} commits {new_commit}")
         if self._world.is_story_detailed:
             self._world.record_story_event(name, f"commits entry {new_commit}")
-        # Use the voters from the node's previous turn, because the commit itself may have changed the
-        # membership in this turn.
+        # Use the last observed voters, because the commit itself may have just changed the membership.
         self._voter_sets = self._memberships.get(name, node.membership).voter_sets
         if isinstance(node.role, Leader):
             durable_entries = self._expected_disks[name].entries
@@ -434,7 +415,7 @@ class SafetyChecker:
         hard_state = disk.hard_state
         if hard_state.current_term < term:
             raise InvariantViolation(f"{sender} promises in term {term}, but its disk has {hard_state}")
-        # A disk write batches several turns, so the disk may be ahead of the message, even in a later term.
+        # Disk writes are batched, so the disk may be ahead of the message, even in a later term.
         is_same_term = hard_state.current_term == term
         match message:
             case messages.AppendEntriesReply():

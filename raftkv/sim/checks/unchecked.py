@@ -15,15 +15,19 @@ def _noop(*args: object, **options: object) -> None:
 
 
 class NullSafetyChecker(SafetyChecker):
-    record_and_check_identity = check_restart = check_repair = check_sent_messages = on_entries_replaced = (
-        _noop
-    )
+    record_and_check_identity = _noop
+    check_restart = _noop
+    check_repair = _noop
+    check_sent_messages = _noop
+    on_entries_replaced = _noop
 
     def __init__(self, world: SimWorld, membership: Membership) -> None:
         super().__init__(world, durable_states={}, committed=[], initial_membership=membership)
-        # Stands in for a list by log index, so that looking up any index yields 0.
+        # Simulated nodes look up log indexes in this list even without checks, so return 0 for any index.
         self.batch_count_at_index = defaultdict(int)  # type: ignore[assignment]
 
 
 class NullReferenceChecker(ReferenceChecker):
-    check_batch_results = check_machine = check_snapshot = _noop
+    check_batch_results = _noop
+    check_machine = _noop
+    check_snapshot = _noop

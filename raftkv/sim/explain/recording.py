@@ -1,8 +1,6 @@
-"""Recording of a cluster's activity as a short story, for readers who are learning the protocol.
+"""Records a cluster's activity as the events of a sequence diagram, for readers who are learning Raft.
 
-A *story* is a list of events that is shown as a sequence diagram, with one *lane* per node.
-
-To keep the story short, a request sent to several nodes is a single event, and so are their replies.
+To keep the diagram short, a request sent to several nodes is a single event, and so are their replies.
 Heartbeats are only counted, and events that repeat an earlier event are omitted.
 """
 
@@ -25,7 +23,7 @@ _NO_BYTE_LIMIT = 1 << 62
 
 @dataclass(slots=True)
 class ProtocolRecording(Story):
-    """A story with summary statistics.
+    """The events of a sequence diagram, with summary statistics.
 
     ``leader`` is the final leader, and ``leaderless_ms`` is the total time without a leader. ``messages``,
     ``bytes`` and ``entries`` count the traffic, including heartbeats.
@@ -66,7 +64,7 @@ class ProtocolRecorder:
         self._leader = find_leader(nodes)
         name = node.node_id
         at_ms = self._now_ms - self._started_at_ms
-        # An empty state leaves the lane unchanged.
+        # "" keeps the state that the diagram shows for the node.
         state: LaneState = "" if name in nodes else "down"
         self._add_event_unless_repeated(
             StoryEvent(at_ms, name, f"{name} {description}", capture_logs(nodes), state=state)
@@ -81,7 +79,7 @@ class ProtocolRecorder:
         self._now_ms = now_ms
         old_leader = self._leader
         self._leader = find_leader(nodes)
-        if self._leader not in (None, old_leader):
+        if self._leader is not None and self._leader is not old_leader:
             term = self._leader.current_term
             self.record_node_event(
                 self._leader, f"is elected leader of term {term}, and appends an empty entry."
@@ -135,34 +133,34 @@ def _build_message_events(at_ms: int, nodes: NodesById, sent: Sequence[Envelope]
             is_request = _get_reply_verdict(envelope.message) is None
             requester = envelope.sender if is_request else envelope.receiver
             groups.setdefault((requester, type(envelope.message)), []).append(envelope)
-    events = []
-    for (requester, message_type), group in groups.items():
-        # The distinct descriptions, in order.
-        texts = list(dict.fromkeys(_describe_message(envelope, nodes) for envelope in group))
-        # For each peer: whether it accepted, or None if the message is a request.
-        verdicts_by_peer: dict[str, bool | None] = {}
-        for envelope in group:
-            peer = envelope.receiver if envelope.sender == requester else envelope.sender
-            verdicts_by_peer[peer] = _get_reply_verdict(envelope.message)
-        if issubclass(message_type, messages.PreVoteReply | messages.RequestVoteReply):
-            voters = len(nodes[requester].membership.voters)
+    return [_build_message_event(at_ms, nodes, requester, group) for (requester, _), group in groups.items()]
 
-            # The candidate votes for itself.
-            votes = 1 + list(verdicts_by_peer.values()).count(True)
-            texts.append(
-                f"{votes} of {voters} votes: {'a' if votes >= majority_size(voters) else 'no'} majority."
-            )
-        events.append(
-            StoryEvent(
-                at_ms,
-                requester,
-                " ".join(texts),
-                capture_logs(nodes),
-                message_type.__name__,
-                verdicts_by_peer,
-            )
+
+def _build_message_event(
+    at_ms: int, nodes: NodesById, requester: NodeId, envelopes: list[Envelope]
+) -> StoryEvent:
+    """Merge the copies of one request from ``requester``, or the replies to it, into one event."""
+    message_type = type(envelopes[0].message)
+    unique_captions = list(dict.fromkeys(_describe_message(envelope, nodes) for envelope in envelopes))
+    accepted_by_peer: dict[str, bool | None] = {}
+    for envelope in envelopes:
+        peer = envelope.receiver if envelope.sender == requester else envelope.sender
+        accepted_by_peer[peer] = _get_reply_verdict(envelope.message)
+    if issubclass(message_type, messages.PreVoteReply | messages.RequestVoteReply):
+        voters = len(nodes[requester].membership.voters)
+        # The candidate votes for itself.
+        votes = 1 + list(accepted_by_peer.values()).count(True)
+        unique_captions.append(
+            f"{votes} of {voters} votes: {'a' if votes >= majority_size(voters) else 'no'} majority."
         )
-    return events
+    return StoryEvent(
+        at_ms=at_ms,
+        node=requester,
+        text=" ".join(unique_captions),
+        logs=capture_logs(nodes),
+        message=message_type.__name__,
+        others=accepted_by_peer,
+    )
 
 
 def _get_reply_verdict(message: messages.Message) -> bool | None:
@@ -179,7 +177,7 @@ def _get_reply_verdict(message: messages.Message) -> bool | None:
 
 
 def _describe_message(envelope: Envelope, nodes: NodesById) -> str:
-    """Return a caption. Those of requests start in lowercase, because they follow the message's name.
+    """Return a caption. For a request, it is in lowercase, because it is shown after the message's name.
 
     ``Prepare`` and ``Promise`` are the Paxos variants of ``RequestVote`` and its reply.
     """

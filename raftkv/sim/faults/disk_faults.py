@@ -1,10 +1,7 @@
 """Disk faults, and failures while a snapshot is written or transferred.
 
-Each ``inject_<kind>`` method starts one kind of fault, or raises ``FaultNotApplicable``. Most durations are
-based on ``plan.outage_ms``, the mean length of a temporary fault. A value is repeated in a ``choice`` to make
-it more likely.
-
-Durable data is corrupted on fewer than half of the nodes, so the cluster can always recover.
+Each ``inject_<kind>`` method starts one kind of fault, or raises ``FaultNotApplicable``. Durable data is
+corrupted on fewer than half of the nodes, so the cluster can always recover.
 """
 
 from __future__ import annotations
@@ -22,8 +19,14 @@ from raftkv.storage.record import COMMIT_RECORD_BYTES
 # All of these are less than the free space that a leader needs.
 FULL_DISK_FREE_BYTES_CHOICES = (0, 1_000, 100_000, 1_000_000)
 
-# A "tight" disk has so little free space that the log of one run can fill it.
+# Small enough for the log of one simulation to fill the disk.
 TIGHT_DISK_FREE_BYTES_CHOICES = (3_000, 10_000, 50_000)
+
+_KILL_AFTER_BIT_FLIP_PROBABILITY = 0.7
+_POWER_CUT_PROBABILITY = 0.6
+_DISCONNECT_AFTER_SNAPSHOT_PROBABILITY = 0.5
+_TRANSFER_FAILURE_PROBABILITY = 0.5
+_SNAPSHOT_CORRUPTION_PROBABILITY = 0.6
 
 
 class DiskFaults:
@@ -36,7 +39,6 @@ class DiskFaults:
         self._network = injector.network
         self._count_lost_disks = count_lost_disks
         self._snapshots_fail_until_ms = float("-inf")
-
         self._snapshot_step_failure_probability = 0.0
 
         # For each stopping server, a callback that corrupts its log once it has stopped.
@@ -71,9 +73,8 @@ class DiskFaults:
         free_bytes = random.choice(TIGHT_DISK_FREE_BYTES_CHOICES)
         self._world.trace(f"{server.name} disk shrinks, and has {free_bytes} bytes left")
         server.files.shrink_disk(free_bytes)
-        self._injector.call_later(
-            random.uniform(1, 8) * self._plan.outage_ms, server.files.restore_free_space
-        )
+        duration_ms = random.uniform(1, 8) * self._plan.outage_ms
+        self._injector.call_later(duration_ms, server.files.restore_free_space)
 
     def inject_fsync_error(self) -> None:
         """Make a node's next fsync call fail, or its next three."""
@@ -93,9 +94,8 @@ class DiskFaults:
         server = self._injector.pick_running_server()
         if not self._try_flip_bit(server):
             raise FaultNotApplicable
-        if self._injector.random.random() < 0.7:
-            # Kill the node so that its next startup detects the corruption. Without a kill, the file may be
-            # sent or removed first.
+        if self._injector.random.random() < _KILL_AFTER_BIT_FLIP_PROBABILITY:
+            # Let a restart detect the corruption, before the file is sent or removed.
             server.kill()
 
     def _try_flip_bit(self, server: SimServer, suffix: str | None = None) -> bool:
@@ -106,7 +106,8 @@ class DiskFaults:
         """
         if not self._is_safe_to_corrupt(server):
             return False
-        self._world.trace(f"{server.name} disk flips {server.files.flip_random_bit(suffix)}")
+        location = server.files.flip_random_bit(suffix)
+        self._world.trace(f"{server.name} disk flips {location}")
         return True
 
     def _is_safe_to_corrupt(self, server: SimServer) -> bool:
@@ -115,8 +116,8 @@ class DiskFaults:
         changes_members = self._plan.spare_count or self._plan.replaces_members
         if changes_members or server.has_lost_data or server.expected_disk.is_blank:
             return False
-        # Including this disk, the lost disks must remain a minority.
-        return self._count_lost_disks() < (self._plan.size - 1) // 2
+        largest_minority = (self._plan.size - 1) // 2
+        return self._count_lost_disks() < largest_minority
 
     def inject_shortened_segment(self) -> None:
         self._stop_and_corrupt_log(self._truncate_last_segment, may_crash=True)
@@ -140,7 +141,7 @@ class DiskFaults:
         assert server.log_writer is not None
         if server.log_writer.statistics().failed:
             raise FaultNotApplicable
-        if may_crash and random.random() < 0.6:
+        if may_crash and random.random() < _POWER_CUT_PROBABILITY:
             server.cut_power(random.choice(list(TornWriteMode)))
             corrupt(server, random)
             self._world.probes["log lost its end after a crash"] += 1
@@ -152,12 +153,7 @@ class DiskFaults:
         """Apply any pending corruption if the shutdown was graceful. Called whenever a process exits."""
         corrupt = self._pending_corruption.pop(server, None)
         was_graceful = server.log_writer is not None and server.log_writer.was_closed_cleanly
-        if (
-            corrupt is not None
-            and was_graceful
-            and not self._injector.is_stopped
-            and self._is_safe_to_corrupt(server)
-        ):
+        if corrupt and was_graceful and not self._injector.is_stopped and self._is_safe_to_corrupt(server):
             corrupt()
             self._world.probes["log lost its end after an orderly stop"] += 1
 
@@ -188,8 +184,9 @@ class DiskFaults:
         """
         server = self._injector.pick_running_server()
         server.take_snapshot()
-        if self._injector.random.random() < 0.5:
-            delay_ms = self._injector.random.expovariate(1 / (5 * self._plan.fsync_ms))
+        if self._injector.random.random() < _DISCONNECT_AFTER_SNAPSHOT_PROBABILITY:
+            mean_delay_ms = 5 * self._plan.fsync_ms
+            delay_ms = self._injector.random.expovariate(1 / mean_delay_ms)
             self._injector.call_later(delay_ms, partial(self._drop_connections, server))
 
     def _drop_connections(self, server: SimServer) -> None:
@@ -208,20 +205,19 @@ class DiskFaults:
         Called at each step of taking, sending or receiving a snapshot. Transfers are rarer, so their steps
         have a higher failure probability.
         """
-        if self._world.now_ms < self._snapshots_fail_until_ms and not self._injector.is_stopped:
+        injector = self._injector
+        if self._world.now_ms >= self._snapshots_fail_until_ms or injector.is_stopped:
+            return
+        probability = (
+            _TRANSFER_FAILURE_PROBABILITY if is_transfer else self._snapshot_step_failure_probability
+        )
+        if injector.random.random() < probability:
             flip_bit = partial(self._try_flip_bit, suffix=".snap") if is_transfer else self._try_flip_bit
-            failures = (
-                self._injector.cut_power,
-                self._injector.partition_temporarily,
-                SimServer.kill,
-                flip_bit,
-                flip_bit,
+            # A bit flip is twice as likely as each other failure.
+            faults = (injector.cut_power, injector.partition_temporarily, SimServer.kill, flip_bit, flip_bit)
+            injector.disrupt_after_current_event(
+                server, probe="fault during a snapshot", fail=injector.random.choice(faults)
             )
-            failure_probability = 0.5 if is_transfer else self._snapshot_step_failure_probability
-            if self._injector.random.random() < failure_probability:
-                self._injector.disrupt_after_current_event(
-                    server, probe="fault during a snapshot", fail=self._injector.random.choice(failures)
-                )
 
     def inject_isolate_long(self) -> None:
         """Partition a follower while the other nodes take snapshots and discard log entries."""
@@ -243,7 +239,7 @@ class DiskFaults:
 
     def _maybe_corrupt_snapshot_and_reconnect(self, cut_links: list[Link]) -> None:
         """Reconnect a lagging follower. Sometimes first corrupt the snapshot that it may be sent."""
-        if self._injector.random.random() < 0.6:
+        if self._injector.random.random() < _SNAPSHOT_CORRUPTION_PROBABILITY:
             for server in self._injector.current_leaders():
                 self._try_flip_bit(server, suffix=".snap")
         self._injector.heal_links(cut_links)
@@ -257,8 +253,7 @@ class DiskFaults:
         cut_links = self._network.cut_links(self._network.node_links(follower.name))
         self._world.trace(f"cut {follower.name} until it needs a snapshot")
 
-        # The leader must notice the partition, because it retains its log for followers that appear
-        # connected.
+        # The leader retains its log for connected followers, so it must notice the partition.
         notify_leader = partial(self._network.disconnect, leader.name, follower.name, notified=[leader.name])
         interval_ms = self._plan.timing.election_timeout_max_ms / 2
         self._injector.call_later(interval_ms, notify_leader)

@@ -3,19 +3,8 @@
 The other members must reject the node, even if all of them were down when its disk was replaced, and no
 acknowledged write may be lost. A majority of the disks always stays intact.
 
-An older copy is restored only in the two cases in which it can be detected (docs/reference/guarantees.md,
-"What raftkv doesn't guarantee"):
-
-- All members can detect it (``SimServer.has_detectably_replaced_disk``). For example, the copy is from the
-  node's incarnation (start count) 3, but every log records that the node has reached incarnation 4.
-- Only the leader can detect it. For example, the copy ends at entry 10, but the node has acknowledged entry
-  12. The other members may still accept the copy. That is safe only if they all have the missing entries, and
-  the node hasn't voted since the copy was made.
-
-Disks are also wiped during bootstrap, in which one of the initial members queries the others, and then
-creates the cluster. A member that is wiped before the query simply joins with its new disk. A member that is
-wiped after the query is rejected, because the cluster has registered its old disk. A member's disk counts as
-blank until the member has joined.
+An older copy is restored only if all members, or at least the leader, can detect that it is stale
+(docs/reference/guarantees.md, "What raftkv doesn't guarantee").
 """
 
 from __future__ import annotations
@@ -51,6 +40,9 @@ class DiskReplacementFaults:
         # When each initial member's disk was wiped, if that happened before the cluster was created.
         self._wiped_at_ms: dict[NodeId, float] = {}
 
+    def _flip_coin(self) -> bool:
+        return self._injector.random.random() < 0.5
+
     # -- replacing a disk ----------------------------------------------------------------------------------
 
     def inject_lost_disk(self) -> None:
@@ -66,8 +58,8 @@ class DiskReplacementFaults:
         is_before_bootstrap = not self._is_cluster_bootstrapped()
         self._replace_disk(server, disk=None, description="an empty disk", is_detectable=True)
         if is_before_bootstrap:
-            # Assume that the member hasn't been queried yet, and can join. If the cluster rejects it after
-            # all, ``handle_join_rejection_if_expected`` marks its disk as replaced again.
+            # No cluster knows the old disk yet, so don't expect a rejection. If one happens after all,
+            # ``handle_join_rejection_if_expected`` sets ``has_replaced_disk`` again.
             server.has_replaced_disk = server.has_detectably_replaced_disk = False
             self._wiped_at_ms[server.name] = self._world.now_ms
 
@@ -96,7 +88,7 @@ class DiskReplacementFaults:
         return len(lost) + len(self._find_members_maybe_wiped_after_query())
 
     def _maybe_cut_all_power(self) -> None:
-        if self._injector.random.random() < 0.5:
+        if self._flip_coin():
             for server in self._injector.running_servers():
                 server.cut_power(TornWriteMode.LOST)
 
@@ -126,9 +118,9 @@ class DiskReplacementFaults:
                 self._hold_partition_until_replaced(server, cut_links)
 
     def _hold_partition_until_replaced(self, replaced: SimServer, cut_links: list[Link]) -> None:
-        """Keep a node partitioned during a member replacement, so that it doesn't learn of the new disk.
+        """Wait for the replacement to end, transfer leadership to ``replaced``, and then heal ``cut_links``.
 
-        Afterwards, request a leadership transfer to the ``replaced`` member, and then heal the partition.
+        Until then, the partitioned node can't learn of the new disk.
         """
         if self.member_replacer.server_being_replaced is not None:
             self._injector.call_later(
@@ -143,16 +135,19 @@ class DiskReplacementFaults:
 
     # -- faults during bootstrap ---------------------------------------------------------------------------
 
+    def _find_unjoined_members(self) -> list[SimServer]:
+        return [server for server in self._injector.servers if server.expected_disk.is_blank]
+
     def _find_bootstrap_fault_targets(self) -> list[SimServer]:
         """Return the running initial members that haven't joined yet, unless no member can still join."""
-        unjoined = [server for server in self._injector.servers if server.expected_disk.is_blank]
+        unjoined = self._find_unjoined_members()
         can_any_join = any(not server.has_replaced_disk for server in unjoined)
         return [server for server in unjoined if server.is_up] if can_any_join else []
 
     def inject_fail_initial_member(self) -> None:
         """Cut the power of an initial member that hasn't joined yet, or wipe its disk."""
         server = self._injector.pick_server_from(self._find_bootstrap_fault_targets())
-        if self._injector.random.random() < 0.5 and self._is_safe_to_lose_disk(server):
+        if self._flip_coin() and self._is_safe_to_lose_disk(server):
             self._wipe_disk(server)
         else:
             server.cut_power(self._injector.random.choice(list(TornWriteMode)))
@@ -171,7 +166,7 @@ class DiskReplacementFaults:
             return
         if self._cluster_created_at_ms is None:
             self._cluster_created_at_ms = self._world.now_ms
-        if self._injector.random.random() < 0.5:
+        if self._flip_coin():
             self._injector.call_later(0.0, self._wipe_and_restart_initial_member)
 
     def _wipe_and_restart_initial_member(self) -> None:
@@ -211,20 +206,19 @@ class DiskReplacementFaults:
         return True
 
     def _find_members_maybe_wiped_after_query(self) -> list[SimServer]:
-        """Return the unjoined members that may have been wiped after they responded to a bootstrap query."""
-        # The cluster is created from responses that are at most one query timeout old. A member that was
-        # wiped before then has responded with its new disk.
+        """Return the unjoined members that may have been wiped too late in the bootstrap to join.
+
+        One initial member queries the others for their disks' ids, and then creates the cluster. A member
+        that is wiped after its response is rejected, because the cluster has registered its old disk.
+        """
         earliest_creation_at_ms = self._cluster_created_at_ms or self._world.now_ms
+        # The cluster is created from responses that are at most one query timeout old.
         earliest_query_at_ms = earliest_creation_at_ms - DISCOVERY_TIMEOUT_S * 1000
-        unjoined = [
-            server
-            for server in self._injector.servers
-            if server.expected_disk.is_blank and not server.has_replaced_disk
-        ]
         return [
             server
-            for server in unjoined
-            if self._wiped_at_ms.get(server.name, -math.inf) >= earliest_query_at_ms
+            for server in self._find_unjoined_members()
+            if not server.has_replaced_disk
+            and self._wiped_at_ms.get(server.name, -math.inf) >= earliest_query_at_ms
         ]
 
     # -- restoring an older copy ---------------------------------------------------------------------------
@@ -237,7 +231,7 @@ class DiskReplacementFaults:
         server = self._injector.pick_running_server()
         if server.node is None or server.has_lost_data:
             raise FaultNotApplicable
-        if self._injector.random.random() < 0.5:
+        if self._flip_coin():
             self._injector.call_later(self._plan.outage_ms / 4, server.kill)
         self._schedule_restore(server, server.copy_disk())
 
@@ -248,12 +242,10 @@ class DiskReplacementFaults:
     def _try_restore_copy(self, server: SimServer, copy: DiskCopy) -> None:
         """Restore ``copy`` if that is safe and detectable. Otherwise, retry later or give up."""
         if not self._is_safe_to_lose_disk(server):
+            # Only replacing a member makes the cluster whole again, so that the restore may become safe.
             if self._plan.replaces_members:
-                # Replacing members makes the cluster whole again, so the restore may become safe later.
-                if server.has_replaced_disk:
-                    # The copy is of a disk that the server no longer has.
-                    copy = server.copy_disk()
-                self._schedule_restore(server, copy)
+                is_copy_of_former_disk = server.has_replaced_disk
+                self._schedule_restore(server, server.copy_disk() if is_copy_of_former_disk else copy)
         elif self._can_all_members_detect_stale_copy(server, copy.expected_disk):
             self._world.probes["copy from before a known start"] += 1
             self._maybe_cut_all_power()
@@ -270,17 +262,19 @@ class DiskReplacementFaults:
                 copy = server.copy_disk()
             self._schedule_restore(server, copy)
 
-    def _can_all_members_detect_stale_copy(self, server: SimServer, old_state: ExpectedDiskState) -> bool:
-        """Return whether all logs register a later incarnation or another directory than ``old_state``."""
+    def _can_all_members_detect_stale_copy(self, server: SimServer, copy_state: ExpectedDiskState) -> bool:
+        """Return whether all logs record a later start of ``server``, or another directory, than the copy.
+
+        For example, the copy is from incarnation (start) 3, but every log has registered incarnation 4.
+        """
         # The membership entry that made the copy stale, or None while the copy is acceptable.
         superseding_entry: Entry | None = None
-        # ``committed_entries`` is the cluster's current committed log, shared by all disks and copies.
-        for entry in old_state.committed_entries:
+        for entry in server.expected_disk.committed_entries:
             if entry.kind is EntryKind.CONFIG:
                 registered = decode_membership(entry.data).get_incarnation(server.name)
                 is_copy_acceptable = registered is None or (
-                    registered.directory == old_state.directory_id
-                    and registered.number <= old_state.incarnation
+                    registered.directory == copy_state.directory_id
+                    and registered.number <= copy_state.incarnation
                 )
                 if is_copy_acceptable:
                     superseding_entry = None
@@ -291,29 +285,29 @@ class DiskReplacementFaults:
             member.expected_disk.has_entry(superseding_entry) for member in members
         )
 
-    def _can_leader_detect_stale_copy(self, server: SimServer, old_state: ExpectedDiskState) -> bool:
-        """Return whether a leader knows that ``server`` acknowledged committed entries beyond ``old_state``.
+    def _can_leader_detect_stale_copy(self, server: SimServer, copy_state: ExpectedDiskState) -> bool:
+        """Return whether a leader knows that ``server`` acknowledged committed entries that the copy lacks.
 
-        The hard state and the incarnation must be unchanged, and all other members must have the server's
-        last entry.
+        The other members may still accept the copy. That is safe only if they all have the missing entries,
+        and the node has neither voted nor restarted since the copy was made.
         """
         current_state = server.expected_disk
-        has_changed = (
-            old_state.hard_state != current_state.hard_state
-            or old_state.incarnation != current_state.incarnation
+        has_voted_or_restarted = (
+            copy_state.hard_state != current_state.hard_state
+            or copy_state.incarnation != current_state.incarnation
         )
-        if has_changed or not current_state.entries:
+        if has_voted_or_restarted or not current_state.entries:
             return False
         others = [
             other for other in self._injector.other_servers(server) if not other.has_detectably_replaced_disk
         ]
         if not all(other.expected_disk.has_entry(current_state.entries[-1]) for other in others):
             return False
-        old_last_index = len(old_state.entries)
+        copy_last_index = len(copy_state.entries)
         nodes = [other.consensus for other in others if other.consensus is not None]
         for node in nodes:
             if isinstance(node.role, Leader) and server.name in node.role.progress:
                 acked_index = node.role.progress[server.name].match_index
-                if min(acked_index, node.commit_index) > old_last_index:
+                if min(acked_index, node.commit_index) > copy_last_index:
                     return True
         return False

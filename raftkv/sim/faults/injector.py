@@ -108,19 +108,19 @@ class FaultInjector:
     def disrupt_after_current_event(
         self, server: SimServer, probe: str, fail: Callable[[SimServer], object]
     ) -> None:
-        """Call ``fail`` right after the current event, without any simulated time passing.
+        """Disrupt ``server`` right after the current event, without any simulated time passing.
 
-        The call increments the coverage counter named ``probe``. It is skipped if the server's current
-        process has exited by then, or fault injection has stopped.
+        This also increments the given coverage counter. It is skipped if the server's current process has
+        exited by then, or fault injection has stopped.
         """
         process_number = server.process_number
 
-        def fail_if_running() -> None:
+        def disrupt_if_running() -> None:
             if server.process_number == process_number and server.is_up:
                 self.world.probes[probe] += 1
                 fail(server)
 
-        self.call_later(0.0, fail_if_running)
+        self.call_later(0.0, disrupt_if_running)
 
     def cut_power(self, server: SimServer) -> None:
         """Cut the server's power. Its unsynced writes survive, either completely or in some sectors."""

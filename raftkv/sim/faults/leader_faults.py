@@ -1,15 +1,7 @@
-"""Faults that hit a leader at the worst possible time.
+"""Faults that hit a leader at the worst possible time, such as just after an election or a commit.
 
-- "leader_churn" and "fail_on_progress" crash or disconnect leaders soon after an election or a commit.
-- "reelect_leader" deposes a leader, and then gives it the leadership back.
-- "stale_leader" keeps a leader from noticing that it has been deposed, for as long as possible. Reads through
-  it must fail. This tests leader leases and cluster time (the replicated clock that advances only under a
-  working leader).
-- "divergent_logs" forks the log, to test Paxos elections, in which a candidate adopts entries from its
-  voters. See ``inject_divergent_logs``.
-
-Durations are random multiples of the run's settings in ``plan``, such as the election timeout, or the mean
-duration of a fault (``outage_ms``).
+Each ``inject_NAME`` method starts the fault "NAME". Durations are random multiples of the simulation's
+settings, such as the election timeout or the mean duration of a fault.
 """
 
 from __future__ import annotations
@@ -61,7 +53,6 @@ class LeaderFaults:
         self._world = injector.world
         self._plan = injector.plan
         self._network = injector.network
-        # When the "fail_on_progress" fault ends. *Progress* means winning an election or committing an entry.
         self._fail_on_progress_until_ms = float("-inf")
         self._current_fork: _LogForkState | None = None
 
@@ -119,7 +110,7 @@ class LeaderFaults:
     def inject_reelect_leader(self) -> None:
         """Partition a leader until another node is elected, and then transfer leadership back to it.
 
-        The time that it spent partitioned must not count as cluster time.
+        The replicated clock must not count the time that it spent partitioned.
         """
         leader = self._injector.pick_replaceable_leader()
         cut_links = self._network.cut_links(self._list_outgoing_and_incoming_links(leader))
@@ -146,6 +137,10 @@ class LeaderFaults:
                 )
 
     def inject_stale_leader(self) -> None:
+        """Keep a leader from noticing that it has been deposed. Reads through it must fail.
+
+        This tests leader leases, and that the replicated clock advances only under a working leader.
+        """
         leader = self._injector.pick_replaceable_leader()
         variants: list[Callable[[SimServer], None]] = [
             self._delay_follower_replies,
@@ -277,37 +272,37 @@ class LeaderFaults:
         self._injector.call_later(delay_ms, cut)
 
     def inject_divergent_logs(self) -> None:
-        """Fork the log, and make one node (the hub) adopt both branches. For example:
+        """Fork the log, to test Paxos elections, in which a candidate adopts entries from its voters.
 
-        1. The first leader, n1, is partitioned, and appends entries that no other node has.
-        2. The second leader, n2, is elected, and is isolated with its first entry.
-        3. The hub gets a slow disk, and is connected to only n1 and n2.
-        4. The hub adopts n1's log and then n2's, and becomes leader while it is still writing n1's entries.
+        1. The first leader is partitioned, and appends entries that no other node has.
+        2. A second leader is elected, and is isolated with its first entry.
+        3. A bridge node gets a slow disk, and is connected to only these two leaders.
+        4. The bridge adopts both logs in turn, and becomes leader while it is still writing the first.
 
         This method performs step 1, and ``_advance_log_fork`` continues after each election.
         """
         if self._current_fork is not None:
             raise FaultNotApplicable
         leader = self._injector.pick_server_from(self._injector.current_leaders())
-        hub = self._injector.random.choice(self._injector.other_servers(leader))
-        fork = self._current_fork = _LogForkState(leader, hub)
+        bridge = self._injector.random.choice(self._injector.other_servers(leader))
+        fork = self._current_fork = _LogForkState(leader, bridge)
         self._cut_all_links_except(fork, (link for link in self._network.links if leader.name not in link))
         for number in range(1, MAX_FORK_ENTRIES + 1):
             # Compacting revision 1 appends an entry that changes no keys.
             append_noop = partial(leader.compact, 1, self._plan.request_timeout_ms)
             self._injector.call_later(number * self._plan.network.mean_delay_ms, append_noop)
-        # Allow time for several elections, and then give up if the hub hasn't won.
+        # Allow time for several elections, and then give up if the bridge hasn't won.
         duration_ms = self._injector.random.uniform(6, 12) * self._plan.timing.election_timeout_max_ms
         self._injector.call_later(duration_ms, partial(self._end_log_fork, fork))
 
     def _advance_log_fork(self, new_leader_name: NodeId) -> None:
-        """Isolate the fork's second leader when it is elected, or schedule the end if the hub wins."""
+        """Isolate the fork's second leader when it is elected, or schedule the end if the bridge wins."""
         fork = self._current_fork
         if fork is None or self._injector.is_stopped:
             return
         if new_leader_name == fork.hub.name:
-            # Keep the partition for a few of the hub's slow fsyncs, so that only the fork's two leaders have
-            # acknowledged the hub's entries when its first write completes.
+            # Keep the partition for a few of the bridge's slow fsyncs, so that only the fork's two leaders
+            # have acknowledged its entries when its first write completes.
             self._injector.call_later(4 * fork.hub.extra_fsync_delay_ms, partial(self._end_log_fork, fork))
         elif fork.second_leader is None:
             fork.second_leader = self._injector.servers_by_name[new_leader_name]
@@ -318,7 +313,7 @@ class LeaderFaults:
             )
 
     def _connect_hub_to_both_leaders(self, fork: _LogForkState, second_leader: SimServer) -> None:
-        """Restart the second leader, slow down the hub's disk, and connect the hub to both leaders."""
+        """Restart the second leader, slow down the bridge's disk, and connect the bridge to both leaders."""
         if fork is not self._current_fork:
             return
         second_leader.kill()
@@ -329,9 +324,9 @@ class LeaderFaults:
 
         # Slow down the second leader's disk too, so that its Paxos promise arrives after the first leader's.
         second_leader.extra_fsync_delay_ms = fork.hub.extra_fsync_delay_ms / 4
-        from_hub = [(fork.hub.name, leader.name) for leader in (fork.first_leader, second_leader)]
-        to_hub = [(leader, hub) for hub, leader in from_hub]
-        self._cut_all_links_except(fork, from_hub + to_hub)
+        from_bridge = [(fork.hub.name, leader.name) for leader in (fork.first_leader, second_leader)]
+        to_bridge = [(leader, bridge) for bridge, leader in from_bridge]
+        self._cut_all_links_except(fork, from_bridge + to_bridge)
 
     def _cut_all_links_except(self, fork: _LogForkState, links: Iterable[Link]) -> None:
         """Cut all links except ``links``, replacing the fork's previous cuts."""

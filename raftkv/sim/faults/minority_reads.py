@@ -1,12 +1,9 @@
-"""A fault that partitions the leader together with a single peer, on which clients keep reading.
+"""A fault that tries to provoke a stale read, by cutting off the leader and one peer from the majority.
 
-The peer is a learner, or a follower in a cluster of five or more voters. Its ``ReadIndex`` requests still
-reach the old leader, but must not confirm the leadership, because the other nodes elect a new leader and
-commit writes.
+The majority elects a new leader and commits writes. The peer's ``ReadIndex`` requests still reach the old
+leader, which must not take them as proof that it still leads.
 
-A stale read is only possible until CheckQuorum makes the old leader step down. To hit this short window, the
-fault notifies the majority of the partition immediately. It also sends its own requests, because the regular
-clients soon block on the minority side.
+The fault sends its own reads to the peer, because the regular clients soon block on the minority side.
 """
 
 from __future__ import annotations
@@ -23,7 +20,7 @@ READS_PER_PARTITION = 12
 
 
 class MinorityReadFaults:
-    """Injects the "minority_reads" fault, which tries to provoke a stale read."""
+    """Injects the "minority_reads" fault."""
 
     def __init__(self, injector: FaultInjector, clients: KeyValueWorkload) -> None:
         self._injector = injector
@@ -40,15 +37,17 @@ class MinorityReadFaults:
         others = [server for server in self._injector.other_servers(leader) if server.accepts_requests]
         members = [server for server in others if server.name in membership.members]
         suitable_peers = [server for server in members if _has_quorum_without(membership, leader, server)]
-        if suitable_peers:
-            self._partition_and_schedule_reads(leader, self._injector.pick_server_from(suitable_peers))
-            return
-        if self._plan.spare_count:
-            spare = self._injector.pick_server_from([server for server in others if server not in members])
-            change = AddLearner(spare.name, address=f"{spare.name}:1", promote=False)
-            self._world.trace(f"{leader.name} is asked for {change}")
-            leader.change_members(change, force=False, timeout_ms=self._plan.request_timeout_ms)
-        raise FaultNotApplicable
+        if not suitable_peers:
+            if self._plan.spare_count:
+                non_members = [server for server in others if server not in members]
+                self._add_learner(leader, self._injector.pick_server_from(non_members))
+            raise FaultNotApplicable
+        self._partition_and_schedule_reads(leader, self._injector.pick_server_from(suitable_peers))
+
+    def _add_learner(self, leader: SimServer, learner: SimServer) -> None:
+        change = AddLearner(learner.name, address=f"{learner.name}:1", promote=False)
+        self._world.trace(f"{leader.name} is asked for {change}")
+        leader.change_members(change, force=False, timeout_ms=self._plan.request_timeout_ms)
 
     def _partition_and_schedule_reads(self, leader: SimServer, peer: SimServer) -> None:
         minority = (leader.name, peer.name)
@@ -58,6 +57,8 @@ class MinorityReadFaults:
             if (sender in minority) != (receiver in minority)
         )
         self._world.record_story_event("", f"cut {format_links(cut_links)}")
+        # A stale read is only possible until CheckQuorum makes the old leader step down. To get a new leader
+        # before that, let the majority see its connections to the old one break.
         for name in self._injector.server_names:
             if name not in minority:
                 self._network.disconnect(leader.name, name, notified=[name])
@@ -78,16 +79,13 @@ class MinorityReadFaults:
         read = self._clients.send_random_request(
             ONE_SHOT_CLIENT, peer, self._plan.request_timeout_ms, is_read=True
         )
-        node = old_leader.consensus
-        # For coverage, count the reads that hit the window: the read is pending (it has no outcome), and the
-        # old leader still leads, but lacks commits that preceded the read.
-        if (
-            node is not None
-            and old_leader.is_leader
-            and node.commit_index < read.commit_index_at_start
-            and not read.outcome
-        ):
-            role = "learner" if node.membership.get_learner(peer.name) else "follower"
+        old_node = old_leader.consensus
+        if old_node is None or not old_leader.is_leader:
+            return
+        # For the coverage statistics, count the reads that could have been stale.
+        is_read_pending = not read.outcome
+        if is_read_pending and old_node.commit_index < read.commit_index_at_start:
+            role = "learner" if old_node.membership.get_learner(peer.name) else "follower"
             self._world.probes[f"read at a {role} of a stale leader"] += 1
 
 

@@ -36,8 +36,9 @@ class NetworkFaults:
 
     def _pick_node_subset(self) -> list[NodeId]:
         """Pick a nonempty subset of the nodes that omits at least one, unless there is only one node."""
-        names = self._injector.random.sample(self._injector.server_names, len(self._injector.server_names))
-        return names[: self._injector.random.randint(1, max(1, len(names) - 1))]
+        names = self._injector.server_names
+        shuffled = self._injector.random.sample(names, len(names))
+        return shuffled[: self._injector.random.randint(1, max(1, len(names) - 1))]
 
     def inject_split(self) -> None:
         """Partition the nodes into two sides."""
@@ -68,6 +69,7 @@ class NetworkFaults:
         self._cut_links_or_raise([(node, peer), (peer, node)])
 
     def inject_one_way(self) -> None:
+        """Cut the link between two nodes in one direction only."""
         self._cut_links_or_raise([self._pick_link()])
 
     def inject_lose_connection(self) -> None:

@@ -11,6 +11,7 @@ from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.files import TornWriteMode
 
 POLL_INTERVAL_MS = 5.0
+_POWER_CUT_WITHIN_CALLS = 10
 
 _FAULT_PER_SLICE_PROBABILITY = 0.2
 _SNAPSHOT_INSTEAD_OF_CRASH_PROBABILITY = 0.5
@@ -25,8 +26,6 @@ class ProcessFaults:
         self._world = injector.world
         self._plan = injector.plan
 
-        # The number of faults that ``on_slice`` has yet to inject. A node applies a large command in short
-        # *slices*, between which it does other work.
         self._pending_slice_faults = 0
 
     def inject_power_cut(self) -> None:
@@ -35,17 +34,17 @@ class ProcessFaults:
     def inject_power_cut_in_write(self) -> None:
         """Make a server lose power within its next few file system calls."""
         server = self._injector.pick_running_server()
-        server.files.calls_until_power_cut = self._injector.random.randrange(10)
+        server.files.calls_until_power_cut = self._injector.random.randrange(_POWER_CUT_WITHIN_CALLS)
 
     def inject_kill(self) -> None:
         self._injector.pick_running_server().kill()
 
     def inject_strike_in_slice(self) -> None:
-        """Queue a crash or snapshot request, for ``on_slice`` to inject in the middle of a large command."""
+        """Queue a crash or snapshot request, to be injected while a large command is partly applied."""
         self._pending_slice_faults += 1
 
     def on_slice(self, server: SimServer) -> None:
-        """Randomly inject a queued crash or snapshot request. Called between two slices of a command."""
+        """Randomly inject a queued fault. Called between the time slices in which a command is applied."""
         injector = self._injector
         if not self._pending_slice_faults or injector.is_stopped:
             return
@@ -111,8 +110,8 @@ class ProcessFaults:
         if server.is_up and not server.is_stopping:
             server.stop()
         restart_next = partial(self._continue_rolling_restart, remaining, delay_ms)
-        on_restarted = partial(self._injector.call_later, delay_ms, restart_next)
-        self._restart_after_exit(server, server.process_number, on_restarted)
+        schedule_next_restart = partial(self._injector.call_later, delay_ms, restart_next)
+        self._restart_after_exit(server, server.process_number, schedule_next_restart)
 
     def _restart_after_exit(
         self, server: SimServer, process_number: int, on_restarted: Callable[[], None]

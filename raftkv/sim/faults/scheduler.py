@@ -73,9 +73,9 @@ class FaultScheduler:
         # others start.
         self._injector.random = Random(fault.seed)
         method_name = f"inject_{fault.kind}"
-        [family] = (candidate for candidate in self._fault_families if hasattr(candidate, method_name))
+        [fault_family] = (candidate for candidate in self._fault_families if hasattr(candidate, method_name))
         try:
-            getattr(family, method_name)()
+            getattr(fault_family, method_name)()
             self._world.probes[f"fault {fault.kind}"] += 1
         except FaultNotApplicable:
             pass

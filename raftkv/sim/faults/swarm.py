@@ -1,13 +1,8 @@
-"""Generation of a random ``SimulationPlan`` (cluster size, limits, faults and workload) from a seed.
+"""Generates a random ``SimulationPlan`` (cluster size, limits, faults and workload) from a seed.
 
 This is swarm testing (Groce et al., 2012): each run omits most kinds of faults and exaggerates the others, so
-that rare combinations occur. A value that is repeated among the choices is more likely. ``sim/world/plan.py``
-documents the plan's fields.
-
-Each ``maybe_add_...`` function returns the plan with one more feature for a fraction of the seeds, and the
-unchanged plan for the rest. Every feature has its own random generator, seeded with an arbitrary label, so
-that changing one feature leaves most runs unaffected. Most of the seeds that are recorded for mutation tests
-then still find their bugs. This is only a convenience: a seed is valid for just one commit.
+that rare combinations occur. ``draw_plan`` starts with a base plan, and each ``maybe_add_...`` function
+extends it for a fraction of the seeds. A value that is repeated among the choices is more likely.
 """
 
 from __future__ import annotations
@@ -37,14 +32,11 @@ CORRUPT_SNAPSHOT_FAULT = "send_damaged_snapshot"
 MINORITY_READS_FAULT = "minority_reads"
 DISK_SHORTAGE_FAULTS = ("tight_disk", "disk_full", "slow_disk")
 
-# A run may end with a *trial*, which tests one of these faults in isolation (``trials.py``). The plan's
-# ``gray_failure`` field selects it.
+# The faults that may be tested in isolation at the end of a run (``trials.py``).
 GRAY_FAILURE_TRIALS = (*GRAY_FAULTS, "disk_full")
-
-# The trial at the end of low-memory runs.
 SLOW_MEMBER_TRIAL = "slow_member"
 
-# This much memory limits the log to 20 kB.
+# A node's total memory in low-memory runs. The log's share of it is 20 kB.
 LOW_MEMORY_BYTES = 480_000
 
 # Choices for ``FeaturesPlan.work_limits``, which cap how much one command may read and change. A range
@@ -60,9 +52,7 @@ WORK_LIMIT_CHOICES = (
 # occasionally be considered slow.
 _MIN_DISK_TIMEOUT_FSYNCS = 15
 
-# The share of the tolerated heartbeat delay that other messages may use up. For example, if followers
-# tolerate a heartbeat that is 100 ms late, it may be held up for 40 ms. Only messages of up to
-# ``max_urgent_bytes`` share the heartbeats' connection.
+# A heartbeat may queue behind other messages for this fraction of the delay that followers tolerate.
 _MAX_HEARTBEAT_DELAY_FRACTION = 0.4
 
 # Nodes are configured to expect links this many times slower than a bandwidth-limited link.
@@ -71,22 +61,28 @@ _SLOWEST_LINK_FACTOR = 5
 
 def draw_plan(seed: int, random: Random, consensus: str = "raft") -> SimulationPlan:
     """Return the plan for ``seed``. ``random`` is the main generator, which the run continues to use."""
-    # The labels have no meaning: they only give each feature its own random sequence.
-    plan = maybe_add_spare_servers(draw_base_plan(random), Random(f"members of {seed}"))
-    plan = maybe_add_stale_leaders(plan, Random(f"traps of {seed}"))
-    plan = maybe_add_disk_replacements(plan, Random(f"disks of {seed}"))
-    plan = maybe_add_bootstrap_faults(plan, Random(f"initial members of {seed}"))
-    plan = maybe_add_gray_failures(plan, Random(f"gray failures of {seed}"))
+
+    # Each feature has its own generator, so that changing one leaves most runs unaffected, including the
+    # seeds recorded for mutation tests. Still, a seed is only guaranteed to replay on the same commit.
+    def make_random(salt: str) -> Random:
+        return Random(f"{salt} of {seed}")
+
+    plan = draw_base_plan(random)
+    plan = maybe_add_spare_servers(plan, make_random(salt="members"))
+    plan = maybe_add_stale_leaders(plan, make_random(salt="traps"))
+    plan = maybe_add_disk_replacements(plan, make_random(salt="disks"))
+    plan = maybe_add_bootstrap_faults(plan, make_random(salt="initial members"))
+    plan = maybe_add_gray_failures(plan, make_random(salt="gray failures"))
     plan = _add_follower_pacing(plan, seed)
-    plan = maybe_add_lost_log_tails(plan, Random(f"ends of logs of {seed}"))
-    plan = maybe_add_kv_features(plan, Random(f"machine of {seed}"))
-    plan = maybe_add_disk_shortages(plan, Random(f"shortages of {seed}"))
-    plan = maybe_add_minority_reads(plan, Random(f"minority reads of {seed}"))
-    plan = maybe_add_corrupt_snapshots(plan, Random(f"snapshots of {seed}"))
+    plan = maybe_add_lost_log_tails(plan, make_random(salt="ends of logs"))
+    plan = maybe_add_kv_features(plan, make_random(salt="machine"))
+    plan = maybe_add_disk_shortages(plan, make_random(salt="shortages"))
+    plan = maybe_add_minority_reads(plan, make_random(salt="minority reads"))
+    plan = maybe_add_corrupt_snapshots(plan, make_random(salt="snapshots"))
     if consensus != "raft":
-        plan = maybe_add_divergent_logs(plan, Random(f"forks of {seed}"))
-    plan = maybe_add_low_memory(plan, Random(f"memory of {seed}"))
-    return maybe_add_snapshot_entry_limit(plan, Random(f"snapshot entries of {seed}"))
+        plan = maybe_add_divergent_logs(plan, make_random(salt="forks"))
+    plan = maybe_add_low_memory(plan, make_random(salt="memory"))
+    return maybe_add_snapshot_entry_limit(plan, make_random(salt="snapshot entries"))
 
 
 def _add_follower_pacing(plan: SimulationPlan, seed: int) -> SimulationPlan:
@@ -183,14 +179,14 @@ def _draw_small_replica_limits(random: Random) -> ReplicaLimits:
     )
 
 
-def _draw_fault_rate(random: Random, timing: RaftTiming, min_faults: float, max_faults: float) -> float:
-    """Draw a rate in faults per second, equal to ``min_faults`` to ``max_faults`` per election timeout."""
-    return random.uniform(min_faults, max_faults) / timing.election_timeout_max_ms * 1000
+def _draw_fault_rate(random: Random, timing: RaftTiming, *, per_timeout: tuple[float, float]) -> float:
+    """Draw a rate in faults per second, given the (min, max) number of faults per election timeout."""
+    return random.uniform(*per_timeout) / timing.election_timeout_max_ms * 1000
 
 
 def _draw_figure_8_fault_rates(random: Random, timing: RaftTiming) -> _FaultRates:
     """Draw frequent leader changes, failures right after an election or commit, and one other fault."""
-    per_second = _draw_fault_rate(random, timing, 0.3, 1)
+    per_second = _draw_fault_rate(random, timing, per_timeout=(0.3, 1))
     other_kind = random.choice([kind for kind in FAULTS if kind not in ("leader_churn", "fail_on_progress")])
     return ("leader_churn", per_second), ("fail_on_progress", per_second / 2), (other_kind, per_second / 4)
 
@@ -204,7 +200,7 @@ def _draw_mixed_fault_rates(random: Random, timing: RaftTiming) -> _FaultRates:
     probability = random.choice((0.05, 0.15, 0.3, 0.6))
     kinds = [kind for kind in FAULTS if random.random() < probability]
     weights = [random.uniform(0.1, 1) for _ in kinds]
-    total_rate = _draw_fault_rate(random, timing, 0.2, 3)
+    total_rate = _draw_fault_rate(random, timing, per_timeout=(0.2, 3))
     return tuple(
         (kind, total_rate * weight / sum(weights)) for kind, weight in zip(kinds, weights, strict=True)
     )
@@ -225,7 +221,7 @@ def maybe_add_spare_servers(plan: SimulationPlan, random: Random) -> SimulationP
     """
     if not _is_selected(random, probability=0.3):
         return plan
-    membership_changes = MEMBER_CHANGE_FAULT, _draw_fault_rate(random, plan.timing, 0.3, 3)
+    membership_changes = MEMBER_CHANGE_FAULT, _draw_fault_rate(random, plan.timing, per_timeout=(0.3, 3))
     return replace(
         plan,
         spare_count=random.randint(1, 3),
@@ -242,7 +238,8 @@ def maybe_add_stale_leaders(plan: SimulationPlan, random: Random) -> SimulationP
     has_leases = plan.timing.lease_ms > 0
     if not _is_selected(random, probability=0.6 if has_leases else 0.3):
         return plan
-    faults = (*plan.fault_rates, ("stale_leader", _draw_fault_rate(random, plan.timing, 0.1, 0.4)))
+    per_second = _draw_fault_rate(random, plan.timing, per_timeout=(0.1, 0.4))
+    faults = (*plan.fault_rates, ("stale_leader", per_second))
     lease_read_fraction = plan.lease_read_fraction
     if has_leases and not lease_read_fraction:
         lease_read_fraction = random.choice((0.3, 0.9))
@@ -260,20 +257,15 @@ def maybe_add_minority_reads(plan: SimulationPlan, random: Random) -> Simulation
     min_voters = 3 if plan.spare_count else 5
     if has_long_lease or plan.size < min_voters or not _is_selected(random, probability=0.8):
         return plan
-    return replace(
-        plan,
-        fault_rates=(
-            *plan.fault_rates,
-            (MINORITY_READS_FAULT, _draw_fault_rate(random, plan.timing, 0.2, 0.6)),
-        ),
-    )
+    per_second = _draw_fault_rate(random, plan.timing, per_timeout=(0.2, 0.6))
+    return replace(plan, fault_rates=(*plan.fault_rates, (MINORITY_READS_FAULT, per_second)))
 
 
 def maybe_add_disk_replacements(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add disks that are lost or restored from an old copy (``disk_replacements.py``)."""
     if plan.spare_count or plan.size < 3 or not _is_selected(random, probability=0.4):
         return plan
-    per_second = _draw_fault_rate(random, plan.timing, 0.1, 0.4)
+    per_second = _draw_fault_rate(random, plan.timing, per_timeout=(0.1, 0.4))
     lost_disk, old_copy = DISK_REPLACEMENT_FAULTS
 
     # Old copies are drawn more often, because the preconditions for restoring one are rarely met.
@@ -296,7 +288,7 @@ def maybe_add_lost_log_tails(plan: SimulationPlan, random: Random) -> Simulation
     changes_members = plan.spare_count or plan.replaces_members
     if changes_members or plan.size < 3 or not _is_selected(random, probability=0.2):
         return plan
-    per_second = _draw_fault_rate(random, plan.timing, 0.05, 0.3)
+    per_second = _draw_fault_rate(random, plan.timing, per_timeout=(0.05, 0.3))
     faults = (*plan.fault_rates, *((kind, per_second) for kind in LOG_TAIL_FAULTS))
     return replace(plan, fault_rates=faults, repairs_corruption=random.random() < 0.8)
 
@@ -307,7 +299,7 @@ def maybe_add_disk_shortages(plan: SimulationPlan, random: Random) -> Simulation
         return plan
     rates = dict(plan.fault_rates)
     for kind in DISK_SHORTAGE_FAULTS:
-        rates[kind] = _draw_fault_rate(random, plan.timing, 0.1, 0.4)
+        rates[kind] = _draw_fault_rate(random, plan.timing, per_timeout=(0.1, 0.4))
     return replace(plan, fault_rates=tuple(rates.items()), max_value_bytes=2000)
 
 
@@ -320,7 +312,7 @@ def maybe_add_corrupt_snapshots(plan: SimulationPlan, random: Random) -> Simulat
     changes_members = plan.spare_count or plan.replaces_members
     if changes_members or plan.size < 3 or not _is_selected(random, probability=0.025):
         return plan
-    faults = ((CORRUPT_SNAPSHOT_FAULT, _draw_fault_rate(random, plan.timing, 0.3, 0.6)),)
+    faults = ((CORRUPT_SNAPSHOT_FAULT, _draw_fault_rate(random, plan.timing, per_timeout=(0.3, 0.6))),)
     # The leader retains no extra entries for slow followers, so they need the snapshot.
     return replace(plan, fault_rates=faults, snapshots=replace(plan.snapshots, retained_entries=0))
 
@@ -342,7 +334,7 @@ def maybe_add_gray_failures(plan: SimulationPlan, random: Random) -> SimulationP
     timing = plan.timing
     disk_timeout_ms = random.uniform(0.5, 2) * timing.election_timeout_max_ms
     disk_timeout_ms = max(disk_timeout_ms, _MIN_DISK_TIMEOUT_FSYNCS * plan.fsync_ms)
-    per_second = _draw_fault_rate(random, timing, 0.1, 0.5)
+    per_second = _draw_fault_rate(random, timing, per_timeout=(0.1, 0.5))
     kinds = [kind for kind in GRAY_FAULTS if random.random() < 0.5]
     # Simulated values are small, so the threshold for large messages is lowered, and the bandwidth is scaled
     # down in proportion.
@@ -383,12 +375,12 @@ def maybe_add_kv_features(plan: SimulationPlan, random: Random) -> SimulationPla
         work_limits=random.choice(WORK_LIMIT_CHOICES),
     )
     # Request compactions explicitly, because most runs make too few changes to trigger an automatic one.
-    compactions = "compact", _draw_fault_rate(random, plan.timing, 0.3, 3)
+    compactions = "compact", _draw_fault_rate(random, plan.timing, per_timeout=(0.3, 3))
     faults = (*plan.fault_rates, compactions)
     if random.random() < 0.4:
-        # Apply commands in tiny slices of one or two keys, and inject faults between the slices.
+        # Pause commands after every one or two keys, and inject crashes and snapshots in those pauses.
         features = replace(features, slice_rows=(1, 2, 1, SLICE_ROWS))
-        faults += (("strike_in_slice", _draw_fault_rate(random, plan.timing, 0.3, 2)),)
+        faults += (("strike_in_slice", _draw_fault_rate(random, plan.timing, per_timeout=(0.3, 2))),)
     return replace(plan, features=features, fault_rates=faults)
 
 
@@ -398,7 +390,7 @@ def maybe_add_low_memory(plan: SimulationPlan, random: Random) -> SimulationPlan
         return plan
     if not _is_selected(random, probability=0.15):
         return plan
-    faults = (*plan.fault_rates, ("slow_disk", _draw_fault_rate(random, plan.timing, 0.1, 0.5)))
+    faults = (*plan.fault_rates, ("slow_disk", _draw_fault_rate(random, plan.timing, per_timeout=(0.1, 0.5))))
     return replace(
         plan,
         memory_bytes=LOW_MEMORY_BYTES,
@@ -417,11 +409,12 @@ def maybe_add_divergent_logs(plan: SimulationPlan, random: Random) -> Simulation
         return plan
     # Retain at most two of the basic faults.
     other_faults = [(kind, rate) for kind, rate in plan.fault_rates if kind in FAULTS][:2]
+    per_second = _draw_fault_rate(random, plan.timing, per_timeout=(0.1, 0.3))
     return replace(
         plan,
         size=5,
         spare_count=0,
-        fault_rates=(*other_faults, ("divergent_logs", _draw_fault_rate(random, plan.timing, 0.1, 0.3))),
+        fault_rates=(*other_faults, ("divergent_logs", per_second)),
         snapshots=replace(plan.snapshots, trigger_bytes=0),
         replica_limits=ReplicaLimits(max_batch_commands=1),
     )

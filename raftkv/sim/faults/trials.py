@@ -1,9 +1,7 @@
-"""Trials: a late phase of some runs, in which a healthy cluster must keep serving despite one gray failure.
+"""Checks that a simulated cluster keeps serving during a gray failure: a bad disk or link on a live node.
 
-In a gray failure, a disk or link works badly while the node stays up.
-
-Earlier in a run, faults overlap, so the recovery time can't be bounded. During a trial, nothing else fails,
-so a deadline is enforced. Each ``_run_..._trial`` function implements one trial.
+Each trial injects one such failure late in a simulation, after the random faults have ended. Nothing else
+fails at that point, so the cluster must recover within a deadline.
 """
 
 from __future__ import annotations
@@ -30,11 +28,12 @@ FAILOVER_ELECTION_TIMEOUTS = 10
 
 # Duration of the low-bandwidth trial, in maximum election timeouts.
 LOW_BANDWIDTH_ELECTION_TIMEOUTS = 10
-# Size of a large value, as a multiple of ``max_urgent_bytes``: the limit for entries on the *urgent*
-# connection, which also carries heartbeats. Larger messages use a separate *bulk* connection.
+# Size of a large value, as a multiple of the limit for entries on the connection that carries heartbeats.
 LARGE_VALUE_FACTOR = 10
 POLL_INTERVAL_MS = 5.0
 _MAX_PENDING_REQUESTS_PER_SERVER = 3
+_REQUEST_PROBABILITY_PER_POLL = 0.1
+_FOLLOWER_HANG_PROBABILITY = 0.2
 
 # The number of the simulated client that sends the trials' requests.
 _CLIENT_NUMBER = 0
@@ -90,11 +89,7 @@ class ClusterUnderTest(Protocol):
 
 
 def run_gray_failure_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> None:
-    """Run the plan's trial, if any.
-
-    ``servers`` is the majority that was healed after the fault phase. They must be running and have
-    converged.
-    """
+    """Run the trial that ``sim.plan`` selects, if any. ``servers`` must be a running, converged majority."""
     trials = {
         "hung_disk": _run_hung_disk_trial,
         "limit_bandwidth": _run_low_bandwidth_trial,
@@ -119,18 +114,18 @@ def _run_hung_disk_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) ->
     timing = sim.plan.timing
     random = sim.world.random
     leader = _find_leader(servers)
-    hung = [server for server in servers if server is leader or random.random() < 0.2]
+    hung = [server for server in servers if server is leader or random.random() < _FOLLOWER_HANG_PROBABILITY]
     working = [server for server in servers if server not in hung]
     for server in hung:
         server.fsync_gate.hang()
     write = sim.clients.send_random_request(
         _CLIENT_NUMBER, leader, timeout_ms=timing.disk_timeout_ms, is_read=False
     )
-    within_ms = timing.disk_timeout_ms + FAILOVER_ELECTION_TIMEOUTS * timing.election_timeout_max_ms
+    failover_timeout_ms = timing.disk_timeout_ms + FAILOVER_ELECTION_TIMEOUTS * timing.election_timeout_max_ms
     if _is_voter_majority(sim, working):
         sim.world.probes["leader with a hung disk replaced"] += 1
         sim.run_until(
-            within_ms,
+            failover_timeout_ms,
             lambda: any(server.is_leader for server in working) and not leader.is_leader,
             servers,
             error=f"{leader.name} has a hung disk, and wasn't replaced as the leader",
@@ -139,9 +134,11 @@ def _run_hung_disk_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) ->
     else:
         sim.world.probes["leader with a hung disk needed"] += 1
         # Wait for as long as a replacement could take, and until the write has finished (has an outcome).
-        wait_until_ms = sim.world.now_ms + within_ms
+        wait_until_ms = sim.world.now_ms + failover_timeout_ms
         sim.run_until(
-            2 * within_ms, lambda: sim.world.now_ms >= wait_until_ms and bool(write.outcome), servers
+            2 * failover_timeout_ms,
+            lambda: sim.world.now_ms >= wait_until_ms and bool(write.outcome),
+            servers,
         )
         if not leader.is_leader:
             raise InvariantViolation(f"{leader.name} gave up leadership, but no other node can be elected")
@@ -199,7 +196,7 @@ def _run_large_value_load(
             requests[:] = [request for request in requests if not request.outcome]
             backlog = _max_log_lag_entries(servers) + sum(map(len, pending_requests.values()))
             has_capacity = len(requests) < _MAX_PENDING_REQUESTS_PER_SERVER and backlog < max_backlog
-            if has_capacity and world.random.random() < 0.1:
+            if has_capacity and world.random.random() < _REQUEST_PROBABILITY_PER_POLL:
                 requests.append(
                     sim.clients.send_random_request(_CLIENT_NUMBER, server, sim.recovery_timeout_ms)
                 )
@@ -209,10 +206,9 @@ def _run_large_value_load(
 
 
 def _write_past_urgent_byte_limit(sim: ClusterUnderTest, leader: SimServer) -> None:
-    """Write two values that together exceed ``max_urgent_bytes``.
+    """Write two values that together exceed the limit of the connection that carries heartbeats.
 
-    The second doesn't fit on the urgent connection. If it were sent on the bulk connection, it could overtake
-    the first.
+    If the second were sent on the connection for bulk data instead, it could overtake the first.
     """
     for fraction in (0.7, 0.35):
         value_bytes = int(fraction * sim.plan.limits.max_urgent_bytes)
@@ -228,20 +224,22 @@ def _run_full_disk_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) ->
     """
     random = sim.world.random
     leader = _find_leader(servers)
-    probability = random.choice((0.0, 0.5, 1.0))
-    full_servers = [server for server in servers if server is leader or random.random() < probability]
+    follower_full_probability = random.choice((0.0, 0.5, 1.0))
+    full_servers = [
+        server for server in servers if server is leader or random.random() < follower_full_probability
+    ]
     for server in full_servers:
         server.files.fill_disk(random.choice(FULL_DISK_FREE_BYTES_CHOICES))
-    with_space = [server for server in servers if server not in full_servers]
-    if any(server.name in sim.safety_checker.membership.voters for server in with_space):
+    servers_with_space = [server for server in servers if server not in full_servers]
+    if any(server.name in sim.safety_checker.membership.voters for server in servers_with_space):
         sim.world.probes["leader with a full disk replaced"] += 1
         sim.run_until(
             sim.recovery_timeout_ms,
-            lambda: any(server.is_leader for server in with_space),
+            lambda: any(server.is_leader for server in servers_with_space),
             servers,
             error="the leader's disk is full, and no node with space replaced it",
         )
-    if _is_voter_majority(sim, with_space):
+    if _is_voter_majority(sim, servers_with_space):
         space_checked_at_ms = sim.world.now_ms + _MAX_SPACE_CHECK_DELAY_MS
         sim.run_until(
             _MAX_SPACE_CHECK_DELAY_MS + sim.recovery_timeout_ms,
@@ -322,8 +320,7 @@ def _believes_all_logs_have_space(server: SimServer) -> bool:
     node = server.node
     if node is None or node.replica.node.is_replication_paused:
         return False
-    members_with_full_log = node.database.quota.blocking_members_text
-    return not members_with_full_log
+    return not node.database.quota.is_blocked_by_full_log
 
 
 def _find_leader(servers: Sequence[SimServer]) -> SimServer:
@@ -380,9 +377,9 @@ def _wait_until_healthy(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> 
     # After a hang, a node counts as slow for a time that is longest on the slowest clock. Allow one more disk
     # timeout for message delivery.
     slowest_clock_rate = 1 - sim.plan.clock_drift
-    within_disk_timeouts = _SLOW_STATUS_DISK_TIMEOUTS / slowest_clock_rate + 1
+    disk_timeouts_to_wait = _SLOW_STATUS_DISK_TIMEOUTS / slowest_clock_rate + 1
     sim.run_until(
-        within_disk_timeouts * sim.plan.timing.disk_timeout_ms,
+        disk_timeouts_to_wait * sim.plan.timing.disk_timeout_ms,
         # This also waits for a new leader's first entry.
         lambda: are_all_healthy() and sim.has_converged(servers) and not any(map(_is_disk_busy, servers)),
         servers,

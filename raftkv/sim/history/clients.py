@@ -1,17 +1,8 @@
-"""REST clients for history reads, rollbacks and purges, which check responses against ``HistoryModel``.
+"""A simulated REST client that reads, rolls back and purges history, and checks each response.
 
-The methods raise ``RaftkvError`` if a member rejects a request or doesn't respond. A *group* is one of the
-clusters of a sharded store.
-
-The model works in *virtual time*, the simulation's true time, as in ``requested_at_ms``. A correct wall clock
-shows ``EPOCH_MS`` plus the virtual time, but faults make wall clocks jump. A request can name a point in time
-(a "moment" in the API) in three ways:
-
-- ``WallClockReading``: a timestamp.
-- ``RelativeTime``: an age, such as "200ms".
-- ``QueriedPointInTime``: a revision, or a point that an earlier response returned.
-
-The model understands only the third, so the first two are converted to it.
+``HistoryModel`` knows when each change really happened, in the simulation's virtual time. Requests use
+timestamps and ages, which depend on wall clocks that may jump. The client therefore computes the range of
+virtual times that a request may refer to, and the model checks the response against that range.
 """
 
 from __future__ import annotations
@@ -64,7 +55,7 @@ class KeySelector(NamedTuple):
     kind: str  # "key" or "prefix"
     key_or_prefix: bytes
 
-    # Whether a full archive (a node's history file) evicts the history of these keys first.
+    # Whether a node discards the history of these keys first when its history file is full.
     is_evictable: bool = False
 
     def covers(self, key: bytes) -> bool:
@@ -78,7 +69,8 @@ class KeySelector(NamedTuple):
 class WallClockReading(NamedTuple):
     """The value of a member's wall clock at the virtual time ``at_ms``.
 
-    Members resolve the timestamp anew for each request, so two requests may see different states.
+    A correct clock shows ``EPOCH_MS + at_ms``. Members resolve the timestamp anew for each request, so two
+    requests may see different states.
     """
 
     wall_ms: int
@@ -103,15 +95,16 @@ class DiffSummary(NamedTuple):
 
 
 class CheckedHistoryClients:
-    """Sends history requests, checks the responses, and counts the ``outcomes`` by error code.
+    """Sends history requests, checks the responses, and updates the coverage counters (``world.probes``).
 
-    It also increments ``world.probes``, the coverage counters that show which situations a run has reached.
+    The methods raise ``RaftkvError`` if a member rejects a request or doesn't respond.
     """
 
     def __init__(self, clusters: HistoryClusterRegistry) -> None:
         self._clusters = clusters
         self._world = clusters.world
         self._model = clusters.model
+        # The number of requests by error code, or "ok".
         self.outcomes = Counter[str]()
 
     async def send_request(
@@ -139,7 +132,7 @@ class CheckedHistoryClients:
 
     async def _fetch_all_pages(self, server: SimServer, route: str, query: JsonObject) -> list[JsonObject]:
         """Follow the cursor to the last page. A GET sometimes requests a tiny first page, to test paging."""
-        is_get = "GET" in route
+        is_get = route.startswith("GET ")
         if is_get:
             first_page_size = self._world.random.choice((_TINY_PAGE_SIZE, _PAGE_SIZE, _PAGE_SIZE))
             query = {**query, "limit": first_page_size}
@@ -152,9 +145,9 @@ class CheckedHistoryClients:
         return pages
 
     def _resolve_point_in_time(
-        self, when: _AnyPointInTime, text: str, requested_at_ms: float, responded_at_ms: float
+        self, when: _AnyPointInTime, query_value: str, requested_at_ms: float, responded_at_ms: float
     ) -> QueriedPointInTime:
-        """Convert ``when`` to the model's point in time, which later requests can refer to as ``text``."""
+        """Convert ``when`` to the model's point in time, which requests refer to as ``query_value``."""
         if isinstance(when, QueriedPointInTime):
             return when
         earliest_at_ms, latest_at_ms = self._compute_time_bounds(when, requested_at_ms, responded_at_ms)
@@ -162,7 +155,7 @@ class CheckedHistoryClients:
         # A time that still lies in the future shows the current state, which may be as old as the request.
         earliest_at_ms = min(earliest_at_ms, requested_at_ms)
         return self._model.make_point_between(
-            text, earliest_at_ms - tolerance_ms, latest_at_ms + tolerance_ms, responded_at_ms
+            query_value, earliest_at_ms - tolerance_ms, latest_at_ms + tolerance_ms, responded_at_ms
         )
 
     def _compute_time_bounds(
@@ -183,22 +176,22 @@ class CheckedHistoryClients:
             return earliest_at_ms, latest_at_ms
 
         relevant_since_ms = earliest_at_ms - _JUMP_TOLERANCE_MS
-        are_change_times_reliable = self._are_change_times_reliable_since(relevant_since_ms)
-        if are_change_times_reliable and self._have_clocks_agreed_since(relevant_since_ms):
+        are_timestamps_reliable = self._are_change_times_reliable_since(relevant_since_ms)
+        if are_timestamps_reliable and self._have_clocks_agreed_since(relevant_since_ms):
             self._world.probes["moment after a jump of clocks"] += 1
             return earliest_at_ms, latest_at_ms
         if isinstance(when, WallClockReading):
             return self._compute_bounds_for_any_skew(when)
-        if are_change_times_reliable:
+        if are_timestamps_reliable:
             # An age that spans a forward jump doesn't reach back far enough, so there is no upper bound.
             return earliest_at_ms, inf
         return -inf, inf
 
     def _are_change_times_reliable_since(self, since_ms: float) -> bool:
-        """Return whether the store's record of when each change happened has survived the clock jumps.
+        """Return whether the timestamps in the stored history are correct despite the clock jumps.
 
-        That requires a single group, because each group uses its own clocks. It also requires that no
-        backward jump went undetected, which can happen while there is no leader.
+        That requires a single Raft group, because each has its own clocks. It also requires that no backward
+        jump went undetected, which can happen while there is no leader.
         """
         is_single_group = len(self._clusters.all_groups) == 1
         were_all_jumps_detected = self._clusters.jumps_undetected_until_ms < since_ms
@@ -231,17 +224,17 @@ class CheckedHistoryClients:
     ) -> None:
         """Read a key or list a prefix as of ``when``, and check the response."""
         requested_at_ms = self._world.now_ms
-        at_text = _format_point_in_time(when)
+        at_param = _format_point_in_time(when)
         observed: dict[bytes, ObservedVersion | None] = {}
         list_revision: int | None = None
         if selector.kind == "key":
             with suppress(NotFound):
                 route = f"GET /v1/kv/{quote(selector.key_or_prefix)}"
-                response = await self.send_request(server, route, {"at": at_text, "format": "json"})
+                response = await self.send_request(server, route, {"at": at_param, "format": "json"})
                 observed[selector.key_or_prefix] = _parse_observed_version(response)
         else:
             pages = await self._fetch_all_pages(
-                server, "GET /v1/kv", {**selector.query_params, "at": at_text}
+                server, "GET /v1/kv", {**selector.query_params, "at": at_param}
             )
             items = [item for page in pages for item in page["items"]]
             observed = {item["key"].encode(): _parse_observed_version(item) for item in items}
@@ -250,7 +243,7 @@ class CheckedHistoryClients:
                 list_revision = pages[0]["revision"]
 
         point = self._resolve_point_in_time(
-            when, at_text, requested_at_ms, responded_at_ms=self._world.now_ms
+            when, at_param, requested_at_ms, responded_at_ms=self._world.now_ms
         )
         for key in (*self._list_keys_to_check(selector), *observed):
             self._model.check_observed_version(server.name, point, key, observed.get(key), requested_at_ms)
@@ -329,22 +322,20 @@ class CheckedHistoryClients:
         query = {**selector.query_params, "from": _format_point_in_time(reading)}
         requests = (self._fetch_all_pages(server, "GET /v1/diff", query) for server in servers)
         results = await asyncio.gather(*requests, return_exceptions=True)
-        responses = []
+        responses: list[tuple[SimServer, list[JsonObject]]] = []
         for server, result in zip(servers, results, strict=True):
             if isinstance(result, RaftkvError):
                 continue
             if isinstance(result, BaseException):
                 raise result
-            pages = result
-            responses.append((server, pages, self._resolve_diff_start(reading, pages[0], requested_at_ms)))
+            responses.append((server, result))
+        diff_starts = [self._resolve_diff_start(reading, pages[0], requested_at_ms) for _, pages in responses]
         was_idle = self._clusters.last_applied_at_ms < requested_at_ms
         if was_idle and len(responses) > 1:
             self._world.probes["members compared"] += 1
-            # The model requires all responses about one point in time to agree. So to compare the members,
-            # check every response against the first response's point in time.
-            _server, _pages, shared_since = responses[0]
-            responses = [(server, pages, shared_since) for server, pages, _ in responses]
-        for server, pages, since in responses:
+            # Share one point in time, because the model requires all responses about it to agree.
+            diff_starts = [diff_starts[0]] * len(responses)
+        for (server, pages), since in zip(responses, diff_starts, strict=True):
             self._check_diff(server, selector, pages, since, requested_at_ms)
 
     async def check_version_list(self, server: SimServer, key: bytes) -> None:
@@ -361,21 +352,20 @@ class CheckedHistoryClients:
             for page in pages
             for version in page["versions"]
         ]
-        # The timestamp before which all history was discarded, or "" if none was.
-        history_start = max((page["since"] for page in pages if page["since"]), default="")
-        # "purged" or "thinned" (evicted) if later versions of this key were discarded too, otherwise "".
-        removal_reason = max((page["removed"] for page in pages if page["removed"]), default="")
-        if removal_reason or (history_start and self._clusters.clock_jumps):
+        discarded_before = max((page["since"] for page in pages if page["since"]), default=None)
+        # "purged" or "thinned" (evicted) if any page says that later versions were discarded too.
+        removal_reason = max((page["removed"] for page in pages if page["removed"]), default=None)
+        if removal_reason or (discarded_before and self._clusters.clock_jumps):
             complete_after_ms = inf  # any version may be missing
-        elif history_start:
-            start_wall_ms = datetime.fromisoformat(history_start).timestamp() * 1000
+        elif discarded_before:
+            start_wall_ms = datetime.fromisoformat(discarded_before).timestamp() * 1000
             complete_after_ms = start_wall_ms - EPOCH_MS + _ROUNDING_TOLERANCE_MS
         else:
             complete_after_ms = -inf  # no version may be missing
         self._model.check_listed_versions(
             server.name, key, listed, requested_at_ms, complete_after_ms=complete_after_ms
         )
-        extent = "cut off" if history_start else "whole"
+        extent = "cut off" if discarded_before else "whole"
         self._world.probes[f"versions {removal_reason or extent}"] += 1
 
     async def check_deleted_list(self, server: SimServer, selector: KeySelector) -> None:

@@ -29,7 +29,7 @@ _UNIQUE_PREFIX_BYTES = 12
 
 
 class ObservedVersion(NamedTuple):
-    """A version of a key as returned by a member. None in its place means that the key didn't exist."""
+    """A version of a key as returned by a member."""
 
     revision: int
     value: bytes
@@ -65,7 +65,7 @@ class ModelVersion:
 
     # When the version was first applied by any node.
     applied_at_ms: float = -inf
-    # Each cluster numbers its own revisions. This is the revision's position among those of all clusters.
+    # Orders versions across clusters, whose revision numbers aren't comparable.
     global_order: int = 0
     # The version that replaced this one, if any.
     successor: ModelVersion | None = None
@@ -110,8 +110,7 @@ class QueriedPointInTime:
 class PendingRollback:
     """A rollback that hasn't reported success, and may therefore still write.
 
-    It resets the keys that it ``covers`` to their values at ``target``. It skips keys that have changed after
-    ``unchanged_since``, the point in time at which the user previewed the rollback.
+    It resets keys to their values at ``target``, unless they have changed since the user previewed it.
     """
 
     covers: Callable[[bytes], bool]
@@ -349,11 +348,11 @@ class HistoryModel:
             _check_not_purged(member, key, [version], requested_at_ms)
 
     def check_listed_deletion(
-        self, member: str, key: bytes, revision: int | None, requested_at_ms: float
+        self, member: str, key: bytes, deletion_revision: int | None, requested_at_ms: float
     ) -> None:
         """Check what a list of deleted keys says about ``key``.
 
-        ``revision`` is the listed revision of the deletion, or None if a complete list omits the key.
+        ``deletion_revision`` is None if the list is complete and omits the key.
         """
         versions = self.get_or_create_versions(key)
         current_since_request = [version for version in versions if version.replaced_at_ms >= requested_at_ms]
@@ -363,9 +362,9 @@ class HistoryModel:
             is_deletion = version.value is None and version is not placeholder
             # The list omits a key that exists, or that was never written.
             valid_revisions.append(version.revision if is_deletion else None)
-        if revision not in valid_revisions and not any(version.is_restored for version in versions):
+        if deletion_revision not in valid_revisions and not any(version.is_restored for version in versions):
             raise InvariantViolation(
-                f"history: {member} says that {key!r} was deleted at {revision}: {valid_revisions}"
+                f"history: {member} says that {key!r} was deleted at {deletion_revision}: {valid_revisions}"
             )
 
     def check_purged_values_erased(self, member: str, archive_data: bytes) -> None:

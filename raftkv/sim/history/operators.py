@@ -1,8 +1,8 @@
-"""Administrative operations during a history simulation.
+"""A simulated operator, who reconfigures the store while clients check the version history of its keys.
 
-The store starts with one *group* (a cluster that serves some of the shards), called the home cluster.
-Depending on the plan, the operator adds a second group that already has its own history, moves shards to it,
-removes it and adds it again. The operator may also restore a group from a backup, and replace a member.
+The store starts with a single Raft group, the home group. Depending on the plan, the operator adds a second
+group, moves shards to it, removes it and adds it again. The operator may also restore a group from a backup,
+and replace a member.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from raftkv.state_machine.store.ring import shard_of_key
 SECOND_GROUP = "g2"
 _RETRY_DELAY_S = 0.5
 _MEMBERSHIP_POLL_INTERVAL_S = 0.05
+_WRITE_INTERVAL_S = 0.2
 
 
 class OperatorWorkload:
@@ -52,30 +53,27 @@ class OperatorWorkload:
         if plan.removes_second_group:
             steps += [self.remove_second_group, self.add_second_group, self.move_some_shards_to_second_group]
         if plan.restores_group:
-            # A restored cluster has no spare server, so a member is replaced before the restore.
+            # A restored group has no spare server, so a member is replaced before the restore.
             earliest_position = 1 if plan.replaces_member else 0
             steps.insert(self._random.randint(earliest_position, len(steps)), self.restore_group)
         for step in steps:
-            # Spread the steps over part of the plan's duration.
+            # On average, these sleeps add up to less than 80% of the plan's duration.
             await self._sleep_randomly(max_fraction=1.2 / (len(steps) + 1))
             await step()
 
     async def _sleep_randomly(self, max_fraction: float) -> None:
-        """Sleep for a random time of up to ``max_fraction`` of the plan's duration."""
+        """Sleep for 30-100% of a maximum, which is given as a fraction of the plan's duration."""
         await asyncio.sleep(self._random.uniform(0.3, 1) * max_fraction * self._plan.duration_ms / 1000)
 
     async def _request_until_done(
         self,
         is_done: Callable[[], object],
         description: str,
-        call: Callable[[ShardAdmin, float], Awaitable[object]],
+        send_request: Callable[[ShardAdmin, float], Awaitable[object]],
     ) -> None:
-        """Repeat an admin request to the home cluster until ``is_done()`` is true.
-
-        ``call(admin, deadline)`` makes the request, and ``description`` names it in the trace.
-        """
+        """Repeat ``send_request(admin, deadline)`` on the home group until ``is_done()`` is true."""
         while not is_done():
-            self._live_groups[HOME_GROUP_NAME].send_admin_request(description, call)
+            self._live_groups[HOME_GROUP_NAME].send_admin_request(description, send_request)
             await asyncio.sleep(_RETRY_DELAY_S)
 
     def _is_in_shard_table(self, name: str) -> bool:
@@ -83,16 +81,13 @@ class OperatorWorkload:
         return table is not None and name in table.groups
 
     async def add_second_group(self) -> None:
-        """Give the second cluster its own history, and add it to the store.
-
-        The history comes from writing and then deleting keys that also exist in the store.
-        """
+        """Add the second group, after giving it a history of its own for keys that the store also has."""
         group = self._live_groups[SECOND_GROUP]
         workload = self._workload
         for key in SETTING_KEYS:
             workload.submit_write_to_group(group, Put(key, workload.next_unique_value()))
-            await asyncio.sleep(0.2)
-        # Both sides must know that the group has joined. Its keys must be deleted before it can.
+            await asyncio.sleep(_WRITE_INTERVAL_S)
+        # Repeat until both groups know of the join, which requires the new group to have no keys.
         while not (group.is_in_sharded_store and self._is_in_shard_table(SECOND_GROUP)):
             if any(group.reference_machine.store.get_row(key) for key in SETTING_KEYS):
                 deletes = [Delete(key) for key in SETTING_KEYS]
@@ -105,7 +100,6 @@ class OperatorWorkload:
         self._world.probes["cluster with a past joined"] += 1
 
     async def move_some_shards_to_second_group(self) -> None:
-        """Move the shards of three random settings (the workload's long-lived keys) to the second group."""
         for key in self._random.sample(SETTING_KEYS, 3):
             await self.move_shard_to_second_group(shard_of_key(key))
 
@@ -129,7 +123,7 @@ class OperatorWorkload:
         self._world.probes["group with history removed"] += 1
 
     async def restore_group(self) -> None:
-        """Back up a group and, a little later, replace it with a cluster restored from that backup."""
+        """Back up a group and, a little later, destroy it and restore it from that backup."""
         clusters = self._clusters
         name = self._random.choice(
             [HOME_GROUP_NAME, SECOND_GROUP] if self._is_in_shard_table(SECOND_GROUP) else [HOME_GROUP_NAME]
@@ -159,7 +153,7 @@ class OperatorWorkload:
         self._world.probes["group with history restored"] += 1
 
     async def replace_member(self) -> None:
-        """Replace a member of the home cluster with the spare server, and delete the old member's archive."""
+        """Replace a member of the home group with the spare server, and delete its history archive."""
         group = self._live_groups[HOME_GROUP_NAME]
         # The last server is the spare, which isn't a member yet.
         *voters, spare = group.servers.values()

@@ -1,14 +1,7 @@
 """Checks that the members of a history simulation fully recover from the faults, without an operator.
 
-Every member must be a healthy voter. Unless changes may expire during the run, its archive (history file)
-must have all the unpurged history that any other member has, provided that it fits.
-
-Only two kinds of warnings may remain:
-
-- ``history_lost``, if no member's archive is complete. It is required if all members have lost part of a
-  setting's history.
-- A member may warn that it lacks history if its archive really is incomplete and the missing changes wouldn't
-  fit, because a low ``--archive-bytes`` is permanent, unlike a fault.
+Every member must become a healthy voter, and refill its history archive from its peers as far as possible.
+Its warnings about missing history must be accurate.
 """
 
 from __future__ import annotations
@@ -50,7 +43,7 @@ async def check_recovery(clusters: HistoryClusterRegistry, workload: HistoryWork
             group, members, workload.possibly_purged_keys, changes_may_expire=changes_may_expire
         )
         for second in range(1, _RECOVERY_TIMEOUT_S + 1):
-            first_problem = next(checker.scrub_and_find_problems(), None)
+            first_problem = checker.scrub_and_find_problems()
             if first_problem is None:
                 break
             if second == _RECOVERY_TIMEOUT_S:
@@ -78,53 +71,61 @@ class _RecoveryChecker:
         self._possibly_purged_keys = possibly_purged_keys
         self._changes_may_expire = changes_may_expire
         self._servers_to_scrub = [server for server in members if server.archive.was_corrupted]
+        self._archive_summaries: dict[SimServer, ArchiveContentsSummary] = {}
 
-    def scrub_and_find_problems(self) -> Iterator[str]:
-        """Start one scrub (integrity check) of each corrupted archive, and yield the remaining problems.
+    def scrub_and_find_problems(self) -> str | None:
+        """Check all members once, and return the first problem, if any."""
+        self._archive_summaries.clear()
+        for server in self._members:
+            if problem := self._scrub_and_summarize_archive(server):
+                return problem
+        return next(self._iter_problems(), None)
 
-        Use only the first problem, because later checks assume that the earlier ones passed.
-        """
-        contents_by_server: dict[SimServer, ArchiveContentsSummary] = {}
+    def _scrub_and_summarize_archive(self, server: SimServer) -> str | None:
+        """Add ``server`` to ``_archive_summaries``, or return the reason why it isn't ready for that."""
+        if server.node is None or server.name not in self._group.safety_checker.membership.voters:
+            return f"{server.name} isn't a running voter"
+        if (archive := server.node.database.archive) is None:
+            return None
+        simulated_storage = server.archive
+        if archive.corruption_count and not simulated_storage.was_corrupted:
+            raise InvariantViolation(f"history: {server.name} erased an archive that wasn't corrupt")
+        if server in self._servers_to_scrub:
+            # Make the node notice the injected corruption.
+            self._servers_to_scrub.remove(server)
+            server.loop.spawn(archive.scrub)
+            return f"{server.name} is scrubbing"
+        if (summary := simulated_storage.summarize_contents()) is None:
+            return f"{server.name} has no usable archive"
+        self._archive_summaries[server] = summary
+        return None
+
+    def _iter_problems(self) -> Iterator[str]:
         for server in self._members:
-            if server.node is None or server.name not in self._group.safety_checker.membership.voters:
-                yield f"{server.name} isn't a running voter"
-            elif (node_archive := server.node.database.archive) is not None:
-                # ``node_archive`` is the code under test. ``server.archive`` is the simulator's access to its
-                # file.
-                was_corruption_injected = server.archive.was_corrupted
-                if node_archive.corruption_count and not was_corruption_injected:
-                    raise InvariantViolation(f"history: {server.name} erased an archive that wasn't corrupt")
-                if server in self._servers_to_scrub:
-                    self._servers_to_scrub.remove(server)
-                    server.loop.spawn(node_archive.scrub)
-                    yield f"{server.name} is scrubbing"
-                if (contents := server.archive.summarize_contents()) is None:
-                    yield f"{server.name} has no usable archive"
-                else:
-                    contents_by_server[server] = contents
-        for server in self._members:
-            contents = contents_by_server.get(server)
-            is_too_small = contents is not None and self._is_archive_too_small(server, contents)
-            yield from self._describe_health_problems(server, contents_by_server, is_too_small=is_too_small)
-            if contents is not None and not is_too_small and not self._changes_may_expire:
-                yield from self._describe_unfetched_changes(server, contents_by_server)
-                yield from self._describe_unreported_loss(server, contents_by_server)
+            summary = self._archive_summaries.get(server)
+            is_too_small = summary is not None and self._is_archive_too_small(server, summary)
+            yield from self._describe_health_problems(server, is_archive_too_small=is_too_small)
+            if _has_history_lost_warning(server):
+                self._group.world.probes["history lost on all members"] += 1
+            if summary is not None and not is_too_small and not self._changes_may_expire:
+                yield from self._describe_unfetched_changes(server)
+                yield from self._describe_unreported_loss(server)
 
     @property
     def _history_base_revision(self) -> int:
         """The revision after which the group's history begins."""
         return self._group.reference_machine.timeline.start_after_revision
 
-    def _find_missing_changes(self, contents: ArchiveContentsSummary) -> set[_ChangeId]:
+    def _find_missing_changes(self, summary: ArchiveContentsSummary) -> set[_ChangeId]:
         """Return every change that an archive lacks, including the changes of purged keys."""
         all_changes = self._group.bytes_by_change.keys()
         return {
             (revision, key)
-            for revision, key in all_changes - contents.changes
+            for revision, key in all_changes - summary.changes
             if revision > self._history_base_revision
         }
 
-    def _is_archive_too_small(self, server: SimServer, contents: ArchiveContentsSummary) -> bool:
+    def _is_archive_too_small(self, server: SimServer, summary: ArchiveContentsSummary) -> bool:
         """Return whether the missing changes wouldn't fit in ``--archive-bytes``.
 
         Always False if changes expire, because expiry frees space.
@@ -133,58 +134,44 @@ class _RecoveryChecker:
         limit_bytes = plan.archive_limits_bytes[plan.server_names.index(server.name)]
         missing_bytes = sum(
             self._group.bytes_by_change[change] + _CHANGE_OVERHEAD_BYTES
-            for change in self._find_missing_changes(contents)
+            for change in self._find_missing_changes(summary)
         )
-        required_bytes = contents.size_bytes + missing_bytes / _MIN_PAGE_UTILIZATION
+        required_bytes = summary.size_bytes + missing_bytes / _MIN_PAGE_UTILIZATION
         return not self._changes_may_expire and required_bytes > _MAX_FILL_RATIO * limit_bytes
 
     def _exclude_purged(self, changes: set[_ChangeId]) -> set[_ChangeId]:
         return {(revision, key) for revision, key in changes if key not in self._possibly_purged_keys}
 
-    def _describe_unfetched_changes(
-        self, server: SimServer, contents_by_server: dict[SimServer, ArchiveContentsSummary]
-    ) -> Iterator[str]:
+    def _describe_unfetched_changes(self, server: SimServer) -> Iterator[str]:
         """Yield a problem for each peer that has changes that ``server`` lacks."""
-        for peer, peer_contents in contents_by_server.items():
-            fetchable = self._find_missing_changes(contents_by_server[server]) & peer_contents.changes
+        for peer, peer_summary in self._archive_summaries.items():
+            fetchable = self._find_missing_changes(self._archive_summaries[server]) & peer_summary.changes
             if missing := self._exclude_purged(fetchable):
                 yield f"{server.name} lacks {len(missing)} changes that {peer.name} has: {max(missing)}"
 
-    def _describe_unreported_loss(
-        self, server: SimServer, contents_by_server: dict[SimServer, ArchiveContentsSummary]
-    ) -> Iterator[str]:
-        """Yield a problem if all members lack a setting's change, but ``server`` doesn't warn about it."""
-        missing_per_member = [
-            self._find_missing_changes(contents) for contents in contents_by_server.values()
-        ]
+    def _describe_unreported_loss(self, server: SimServer) -> Iterator[str]:
+        """Yield a problem if all members lack a change, but ``server`` doesn't warn about it."""
+        missing_per_member = map(self._find_missing_changes, self._archive_summaries.values())
         lost = self._exclude_purged(set.intersection(*missing_per_member))
-        # Only settings (the long-lived keys) count. The other keys' history is expected to be evicted.
+        # Only long-lived keys count. The other keys' history is expected to be evicted.
         if any(SETTINGS.covers(key) for _, key in lost) and not _has_history_lost_warning(server):
             yield f"{server.name} doesn't say that history is lost"
 
-    def _describe_health_problems(
-        self,
-        server: SimServer,
-        contents_by_server: dict[SimServer, ArchiveContentsSummary],
-        *,
-        is_too_small: bool,
-    ) -> Iterator[str]:
+    def _describe_health_problems(self, server: SimServer, *, is_archive_too_small: bool) -> Iterator[str]:
         """Yield the server's health problems, except for warnings about history that really is missing."""
         allowed_warnings = []
         complete_servers = [
             member
-            for member, contents in contents_by_server.items()
-            if contents.is_complete_after(self._history_base_revision)
+            for member, summary in self._archive_summaries.items()
+            if summary.is_complete_after(self._history_base_revision)
         ]
         if not complete_servers:
             allowed_warnings.append(_HISTORY_LOST_WARNING)
-        if is_too_small and server not in complete_servers:
+        # Unlike a fault, a low ``--archive-bytes`` is permanent.
+        if is_archive_too_small and server not in complete_servers:
             allowed_warnings += [f"{server.name}/history_cut_short", f"{server.name}/history_missing"]
         for problem in find_health_problems(server, allowed_warnings):
             yield f"{server.name}: {problem}"
-        if _has_history_lost_warning(server):
-            # Count the case for the simulator's coverage report.
-            self._group.world.probes["history lost on all members"] += 1
 
 
 def _has_history_lost_warning(server: SimServer) -> bool:

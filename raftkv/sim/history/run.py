@@ -1,9 +1,9 @@
-"""``HistorySimulation`` runs one seed: first users and operators under faults, then fault-free final checks.
+"""Runs one seed of the simulation that tests key history: version lists, diffs, rollbacks and purges.
 
-During the faults, a member may always respond that it lacks the requested history. In the final checks, every
-member must have recovered (``recovery.py``), and must serve all history of the *settings* (the workload's
-long-lived keys) that it had no legitimate reason to lose. In addition, no archive (a member's history file)
-may contain a purged value, unless a fault has corrupted the file.
+First, users read and write while faults are injected and an operator reconfigures the store. In this phase, a
+member may always respond that it lacks the requested history. Then the faults end, and the final checks
+require every member to serve the history of the long-lived keys, unless it had a legitimate reason to lose
+it.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ _MAX_REQUEST_DURATION_MS = 2_000
 
 
 class HistorySimulation:
-    """A simulated store with archives. Scripted scenarios pass a ``plan`` and override ``run_scenario``."""
+    """A simulated store with history. Scripted scenarios pass a ``plan`` and override ``run_scenario``."""
 
     clusters_class = HistoryClusterRegistry
 
@@ -96,17 +96,17 @@ class HistorySimulation:
 
     async def run_scenario(self) -> None:
         self.clusters.sockets.faults = _SOCKET_FAULTS
-        users = [
+        user_tasks = [
             self.clusters.start_client_task(user_loop) for user_loop in self.workload.create_user_loops()
         ]
-        operators = self.clusters.start_client_task(self.operators.run())
+        operator_task = self.clusters.start_client_task(self.operators.run())
         await asyncio.sleep(self.plan.duration_ms / 1000)
-        # The operators need healthy clusters to finish, and may still start new ones.
-        while not operators.done():
+        # The operator needs healthy groups to finish, and may still start new ones.
+        while not operator_task.done():
             self._heal_clusters()
             await asyncio.sleep(_RETRY_DELAY_S)
-        for user in users:
-            user.cancel()
+        for task in user_tasks:
+            task.cancel()
         self._heal_clusters()
 
         # Give pending requests time to finish, and members time to catch up.
@@ -119,16 +119,15 @@ class HistorySimulation:
         for group in self.clusters.running_groups:
             group.end_faults()
             group.network.heal_all()
-            membership = group.safety_checker.membership
-            # If the plan replaces a member, the last server is the spare. If the first server is no longer a
-            # member, the replacement is certainly over.
-            first_name = group.plan.server_names[0]
-            spare_name = group.plan.server_names[-1]
-            may_need_spare = self.plan.replaces_member and first_name in membership.members
+            members = group.safety_checker.membership.members
+            server_names = group.plan.server_names
+            spare_name = server_names[-1]
+            # Once the first server is no longer a member, the planned replacement is certainly over.
+            spare_may_still_join = self.plan.replaces_member and server_names[0] in members
             group.heal_servers(
                 server
                 for name, server in group.servers.items()
-                if name in membership.members or (may_need_spare and name == spare_name)
+                if name in members or (spare_may_still_join and name == spare_name)
             )
 
     # -- final checks ----------------------------------------------------------------------------------------
@@ -153,8 +152,8 @@ class HistorySimulation:
                 check_diff = partial(self._require_complete_diff, server, since)
                 is_retained = since.at_ms > retained_since_ms
                 is_clock_independent = is_single_group and since in workload.clock_independent_points
-                is_ambiguous = has_clock_jumps and not is_clock_independent
-                if is_retained and not is_ambiguous:
+                may_be_affected_by_clock_jump = has_clock_jumps and not is_clock_independent
+                if is_retained and not may_be_affected_by_clock_jump:
                     await self._require_success_with_retries(server, check_diff)
                     self.world.probes["member knows the past"] += 1
                 else:
@@ -174,7 +173,7 @@ class HistorySimulation:
         ]
 
     def _compute_retained_since_ms(self) -> float:
-        """Return the time since which every member must have the history of all unpurged settings.
+        """Return the time since which every member must have the history of the unpurged long-lived keys.
 
         Return ``inf`` if no history is guaranteed to be retained.
         """
@@ -185,7 +184,7 @@ class HistorySimulation:
         return max(self.operators.history_discarded_at_ms, 0.0) + _CLOCK_MARGIN_MS
 
     def _may_have_lost_history_to_faults(self) -> bool:
-        """Return whether some cluster has a damaged archive, and possibly no complete one to repair it."""
+        """Return whether some group has a damaged archive, and possibly no complete one to repair it."""
         for group in self.clusters.running_groups:
             damaged_servers = group.faults.history.corrupted_servers | group.faults.history.degraded_servers
             # A server that joins late or installs a snapshot never applies some of the changes.
@@ -199,10 +198,10 @@ class HistorySimulation:
     async def _require_complete_diff(
         self, server: SimServer, since: QueriedPointInTime | WallClockReading
     ) -> None:
-        """Diff the settings from ``since`` to now. Raise ``RaftkvError`` if an unpurged key lacks history."""
+        """Diff the long-lived keys up to now. Raise ``RaftkvError`` if an unpurged key lacks history."""
         diff = await self.clients.fetch_and_check_diff(server, SETTINGS, since)
-        if unknown := set(diff.keys_without_history) - self.workload.possibly_purged_keys:
-            raise RaftkvError(f"it lacks the history of {sorted(unknown)} at {diff.since.text}")
+        if missing_keys := set(diff.keys_without_history) - self.workload.possibly_purged_keys:
+            raise RaftkvError(f"it lacks the history of {sorted(missing_keys)} at {diff.since.text}")
 
     async def _require_success_with_retries(
         self, server: SimServer, request: Callable[[], Awaitable[None]]
@@ -229,18 +228,20 @@ class HistorySimulation:
         rollback_server = self.world.random.choice(members)
 
         async def write_and_roll_back() -> None:
-            # An empty diff returns a name for the current point in time, in "to_moment".
+            # Request an empty diff, only to get the current point in time from its "to_moment".
             page = await self.clients.send_request(
                 diff_server, "GET /v1/diff", {"key": key, "from": "0s", "limit": 0}
             )
-            before = self.model.make_point_during_request(
+            before_write = self.model.make_point_during_request(
                 page["to_moment"],
                 requested_at_ms=self.world.now_ms - _MAX_REQUEST_DURATION_MS,
                 responded_at_ms=self.world.now_ms,
             )
             self.workload.submit_write(key, Put(key, self.workload.next_unique_value()))
-            await asyncio.sleep(0.5)
-            skipped_keys = await self.clients.roll_back(rollback_server, KeySelector("key", key), before)
+            await asyncio.sleep(0.5)  # let the write complete
+            skipped_keys = await self.clients.roll_back(
+                rollback_server, KeySelector("key", key), before_write
+            )
             if skipped_keys:
                 raise RaftkvError(f"the rollback skipped {key!r}")
 

@@ -1,7 +1,7 @@
 """The client workload of a history simulation: random writes, history reads, rollbacks and purges.
 
-It writes three kinds of keys. *Settings* are a few long-lived keys whose history should be retained. *Jobs*
-and *sessions* (which have a lease) are large, short-lived keys whose history a full archive evicts first.
+It writes a few long-lived keys, whose history should be retained, and many large, short-lived keys (queue
+jobs and sessions), whose history a full archive evicts first.
 """
 
 from __future__ import annotations
@@ -21,12 +21,15 @@ from raftkv.state_machine.commands.commands import RequestCommand
 from raftkv.state_machine.commands.operations import Delete, Put, Txn
 
 SETTINGS = KeySelector("prefix", b"app/")
-# The tag "{pair}" puts two keys in the same shard, so that one transaction can write both.
-SETTING_KEYS = (b"app/busy", b"app/{pair}/a", b"app/{pair}/b", b"app/color", b"app/rare")
-_SETTING_WRITE_WEIGHTS = (10, 2, 2, 3, 1)  # relative write frequencies of ``SETTING_KEYS``
+# The tag "{pair}" puts both keys in the same shard, so that one transaction can write them.
+_PAIRED_KEYS = (b"app/{pair}/a", b"app/{pair}/b")
+SETTING_KEYS = (b"app/busy", *_PAIRED_KEYS, b"app/color", b"app/rare")
+_SETTING_WRITE_WEIGHTS = (10, 2, 2, 3, 1)
 _PURGEABLE_KEYS = (b"app/busy", b"app/{pair}/a")
 JOBS = KeySelector("prefix", b"queues/{mail}/", is_evictable=True)
 _SESSIONS = KeySelector("prefix", b"sessions/", is_evictable=True)
+_SESSION_WRITE_PROBABILITY = 0.2
+_SHORT_LIVED_READ_PROBABILITY = 0.1
 _SHORT_LIVED_VALUE_BYTES = 3_000
 _USER = "ada"
 _WRITE_TIMEOUT_S = 1.0
@@ -37,18 +40,17 @@ T = TypeVar("T")
 class HistoryWorkload:
     """Generates the users' requests, and collects points in time for later requests to query."""
 
-    def __init__(self, clusters: HistoryClusterRegistry, clients: CheckedHistoryClients) -> None:
-        self._clusters = clusters
+    def __init__(self, registry: HistoryClusterRegistry, clients: CheckedHistoryClients) -> None:
+        self._clusters = registry
         self._clients = clients
-        self._world = clusters.world
-        self._model = clusters.model
-        self._plan = clusters.plan
-        self._random = clusters.world.random
+        self._world = registry.world
+        self._model = registry.model
+        self._plan = registry.plan
+        self._random = registry.world.random
         self._value_count = self._short_lived_key_count = 0
-        # Points in time that a member has *pinned*: resolved to a fixed position in the history, so that they
-        # refer to the same state in every request.
+        # The start and end points from earlier diff responses. Each always refers to the same state.
         self.pinned_points: list[QueriedPointInTime] = []
-        # The points up to which earlier diffs ran. Each was "now" at the time, so it depends on no clock.
+        # Only the end points: they were requested as "now", not as a time on some clock.
         self.clock_independent_points: list[QueriedPointInTime] = []
         self.clock_readings: list[WallClockReading] = []
 
@@ -56,7 +58,7 @@ class HistoryWorkload:
         self.possibly_purged_keys: set[bytes] = set()
 
     def create_user_loops(self) -> list[Coroutine[Any, Any, None]]:
-        """Return one coroutine per kind of user. Each runs until it is cancelled."""
+        """Return one coroutine per action, which repeats that action until it is cancelled."""
         mean_delays_s: dict[Callable[[], Awaitable[None]], float] = {
             self._write_long_lived_key: 0.2,
             self._read_history: 0.25,
@@ -76,7 +78,7 @@ class HistoryWorkload:
                     await action()
 
     def _pick_member(self) -> SimServer:
-        """Pick a member of the store or, while it has none, any server of the original cluster."""
+        """Pick a member of the store or, while it has none, any server of the first group."""
         servers = self._clusters.member_servers() or list(self._clusters.all_groups[0].servers.values())
         return self._random.choice(servers)
 
@@ -93,7 +95,7 @@ class HistoryWorkload:
         return (b"value-%06d" % self._value_count).ljust(size_bytes, b".")
 
     def submit_write(self, key: bytes, command: RequestCommand) -> None:
-        """Send a command to the group (cluster) that serves ``key``, without waiting for the result.
+        """Send a command to the group that serves ``key``, without waiting for the result.
 
         The reference model learns the outcome from the log.
         """
@@ -121,16 +123,15 @@ class HistoryWorkload:
         command: RequestCommand = Put(key, self.next_unique_value(self._plan.value_bytes))
         if kind == "delete":
             command = Delete(key)
-        elif kind == "put_pair" and b"{pair}" in key:
-            pair_keys = [setting for setting in SETTING_KEYS if b"{pair}" in setting]
-            puts = [Put(pair_key, self.next_unique_value()) for pair_key in pair_keys]
+        elif kind == "put_pair" and key in _PAIRED_KEYS:
+            puts = [Put(paired_key, self.next_unique_value()) for paired_key in _PAIRED_KEYS]
             command = Txn(compares=[], then=puts, otherwise=[])
         self.submit_write(key, command)
 
     async def write_short_lived_key(self) -> None:
         """Add a job and delete the previous one, or create a session key that expires soon."""
         self._short_lived_key_count += 1
-        if self._random.random() < 0.2:
+        if self._random.random() < _SESSION_WRITE_PROBABILITY:
             key = _SESSIONS.key_or_prefix + b"%03d" % self._short_lived_key_count
             self.submit_write(key, Put(key, self.next_unique_value(_SHORT_LIVED_VALUE_BYTES), ttl_ms=1000))
         else:
@@ -144,27 +145,23 @@ class HistoryWorkload:
     def _pick_key_selector(self) -> KeySelector:
         return self._random.choice((SETTINGS, KeySelector("key", self._random.choice(SETTING_KEYS))))
 
-    def _record_and_pick_clock_reading(self) -> WallClockReading:
-        """Record the current time on a random member's wall clock, and return one of the readings so far.
-
-        Recording on every call provides readings from before each clock jump.
-        """
-        self.clock_readings.append(
-            WallClockReading(wall_ms=int(self._pick_member().wall_clock() * 1000), at_ms=self._world.now_ms)
-        )
-        return self._pick_favoring_recent(self.clock_readings)
+    def _record_clock_reading(self) -> None:
+        """Record a random member's wall clock, so that the time can still be queried after a clock jump."""
+        wall_ms = int(self._pick_member().wall_clock() * 1000)
+        self.clock_readings.append(WallClockReading(wall_ms=wall_ms, at_ms=self._world.now_ms))
 
     def _pick_favoring_recent(self, items: list[T]) -> T:
         """Pick a random item, with a bias towards the last ten."""
         candidates = self._random.choice((items, items[-10:]))
         return self._random.choice(candidates)
 
-    def _pick_point_in_time(self, keys: KeySelector) -> QueriedPointInTime | WallClockReading:
-        """Pick a revision of one of the ``keys``, a pinned point in time, or a wall-clock reading."""
+    def _pick_point_in_time(self, selector: KeySelector) -> QueriedPointInTime | WallClockReading:
+        """Pick a revision of a selected key, a point from an earlier diff, or a wall-clock reading."""
         kind = self._pick_kind(revision=25, pinned=40, clock_reading=35)
-        reading = self._record_and_pick_clock_reading()
-        candidate_keys = list(filter(keys.covers, self._model.versions_by_key)) or [keys.key_or_prefix]
-        versions = self._list_written_versions(self._random.choice(candidate_keys))
+        self._record_clock_reading()
+        reading = self._pick_favoring_recent(self.clock_readings)
+        known_keys = list(filter(selector.covers, self._model.versions_by_key))
+        versions = self._list_written_versions(self._random.choice(known_keys or [selector.key_or_prefix]))
         # If there is no point of the chosen kind yet, fall back to the next kind.
         if kind == "revision" and versions:
             return self._model.make_point_at_revision(self._pick_favoring_recent(versions))
@@ -193,26 +190,27 @@ class HistoryWorkload:
             relative_diff=15,
             absolute_diff=30,
         )
-        keys = self._pick_key_selector()
-        if self._plan.has_jobs and self._random.random() < 0.1:
-            keys = self._random.choice((JOBS, _SESSIONS))
+        selector = self._pick_key_selector()
+        if self._plan.has_jobs and self._random.random() < _SHORT_LIVED_READ_PROBABILITY:
+            selector = self._random.choice((JOBS, _SESSIONS))
         if kind == "list_deleted":
-            await clients.check_deleted_list(self._pick_member(), SETTINGS if keys.kind == "key" else keys)
+            prefix_selector = SETTINGS if selector.kind == "key" else selector
+            await clients.check_deleted_list(self._pick_member(), prefix_selector)
         elif kind == "watch":
             await self._watch_random_setting()
         elif kind == "read_at":
-            await clients.check_read_at(self._pick_member(), keys, self._pick_point_in_time(keys))
+            await clients.check_read_at(self._pick_member(), selector, self._pick_point_in_time(selector))
         elif kind == "list_versions":
             await clients.check_version_list(self._pick_member(), self._random.choice(SETTING_KEYS))
         elif kind == "compare_members":
-            await clients.compare_member_diffs(
-                self._clusters.member_servers(), keys, self._record_and_pick_clock_reading()
-            )
+            self._record_clock_reading()
+            reading = self._pick_favoring_recent(self.clock_readings)
+            await clients.compare_member_diffs(self._clusters.member_servers(), selector, reading)
         else:
             diff = await clients.fetch_and_check_diff(
                 self._pick_member(),
-                keys,
-                self._pick_relative_time() if kind == "relative_diff" else self._pick_point_in_time(keys),
+                selector,
+                self._pick_relative_time() if kind == "relative_diff" else self._pick_point_in_time(selector),
             )
             self.pinned_points.append(diff.until)
             self.clock_independent_points.append(diff.until)
@@ -227,18 +225,18 @@ class HistoryWorkload:
 
     async def _roll_back(self) -> None:
         """Roll keys back. Most rollbacks are previewed with a diff, possibly on a different member."""
-        keys = self._pick_key_selector()
+        selector = self._pick_key_selector()
         kind = self._pick_kind(no_preview=30, relative_preview=30, absolute_preview=40)
         if kind == "no_preview":
-            await self._clients.roll_back(self._pick_member(), keys, self._pick_point_in_time(keys))
+            await self._clients.roll_back(self._pick_member(), selector, self._pick_point_in_time(selector))
             return
         preview = await self._clients.fetch_and_check_diff(
             self._pick_member(),
-            keys,
-            self._pick_relative_time() if kind == "relative_preview" else self._pick_point_in_time(keys),
+            selector,
+            self._pick_relative_time() if kind == "relative_preview" else self._pick_point_in_time(selector),
         )
         await asyncio.sleep(self._random.choice((0.0, 0.5)))
-        await self._clients.roll_back(self._pick_member(), keys, preview)
+        await self._clients.roll_back(self._pick_member(), selector, preview)
 
     async def _purge_random_setting(self) -> None:
         key = self._random.choice(_PURGEABLE_KEYS)

@@ -24,15 +24,13 @@ class SimIoThread:
     """A simulated worker thread that runs calls sequentially. Each call takes as long as its fsyncs."""
 
     def __init__(self, host: SimHost, name: str) -> None:
-        """``name`` is the real thread's name, such as "raftkv-snapshot-reader", which reveals its job."""
+        """``name`` is the real thread's name, such as "raftkv-snapshot-reader"."""
         self._host = host
         self._loop = host.loop
-        # Reading a snapshot counts as a step of a snapshot transfer.
-        self._reads_snapshots = "reader" in name
+        self._transfers_snapshots = "reader" in name
         self._writes_snapshots = name == "raftkv-snapshots"
-        # Whether each call is an opportunity for the faults that target snapshot I/O.
-        self._reports_snapshot_steps = "data-dir" not in name
-        self._uses_archive = "archive" in name
+        self._uses_history_archive = "archive" in name
+        self._may_trigger_snapshot_faults = "data-dir" not in name
         # Each call with the future for its result, or with None if nobody waits for it.
         self._queue: deque[tuple[Callable[[], Any], asyncio.Future[Any] | None]] = deque()
         self._is_busy = False
@@ -53,35 +51,36 @@ class SimIoThread:
         self._queue.append((call, future))
         if not self._is_busy:
             self._is_busy = True
-            extra_delay_ms = self._host.archive.wakeup_delay_ms if self._uses_archive else 0.0
+            extra_delay_ms = self._host.archive.wakeup_delay_ms if self._uses_history_archive else 0.0
             self._host.run_in_thread(THREAD_WAKEUP_MS + extra_delay_ms, self._run_next_call)
 
     def _run_next_call(self) -> None:
         """Run the next call immediately, but delay its completion by the time that it would have taken."""
         call, future = self._queue.popleft()
-        host = self._host
-        syncs_before = self._host.files.sync_calls
+        fsyncs_before = self._host.files.sync_calls
         result = None
         error = None
         try:
             result = call()
         except Exception as exception:
             error = exception
-        on_done: Callback = partial(self._on_call_done, future, result, error)
-        duration_ms = 0.0
-        fsync_count = host.files.sync_calls - syncs_before
-        if self._uses_archive:
+        fsync_count = self._host.files.sync_calls - fsyncs_before
+        if self._uses_history_archive:
             # The archive is outside the simulated file system, so each call counts as one fsync.
             fsync_count += 1
+        self._schedule_completion(partial(self._on_call_done, future, result, error), fsync_count)
+        if self._may_trigger_snapshot_faults:
+            self._host.context.on_snapshot_step(self._host.name, self._transfers_snapshots)
+
+    def _schedule_completion(self, on_done: Callback, fsync_count: int) -> None:
+        """Call ``on_done`` after the duration of the fsyncs, or later if a fault makes the I/O hang."""
+        duration_ms = 0.0
         if fsync_count:
-            duration_ms = sum([host.draw_fsync_ms() for _ in range(fsync_count)])
-            # A gate holds back the completion while a fault makes the disk hang.
-            on_done = partial(host.fsync_gate.call_when_unblocked, on_done)
+            duration_ms = sum([self._host.draw_fsync_ms() for _ in range(fsync_count)])
+            on_done = partial(self._host.fsync_gate.call_when_unblocked, on_done)
         if self._writes_snapshots:
-            on_done = partial(host.snapshot_gate.call_when_unblocked, on_done)
-        host.run_in_thread(THREAD_WAKEUP_MS + duration_ms, on_done)
-        if self._reports_snapshot_steps:
-            host.context.on_snapshot_step(host.name, self._reads_snapshots)
+            on_done = partial(self._host.snapshot_gate.call_when_unblocked, on_done)
+        self._host.run_in_thread(THREAD_WAKEUP_MS + duration_ms, on_done)
 
     def _on_call_done(self, future: asyncio.Future[Any] | None, result: Any, error: Exception | None) -> None:
         if future is not None:

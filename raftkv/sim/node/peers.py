@@ -43,8 +43,10 @@ LAST_MESSAGE_TIMEOUT_FACTOR = 4
 RECEIVER_TIMEOUT_FACTOR = 4
 ARCHIVE_TIMEOUT_S = 1.0
 
-# The response with which the receiver of a snapshot asks for the next message.
+# The receiver's responses to a snapshot message. The last two end the transfer.
 _CONTINUE_TRANSFER = ""
+_SNAPSHOT_INSTALLED = "taken"
+_SNAPSHOT_NOT_NEEDED = "not needed"
 
 SnapshotMessage = SnapshotOffer | bytes | None
 """One message of a snapshot transfer: the offer, a chunk, or None to mark the end."""
@@ -156,10 +158,10 @@ class SimPeerTransport:
         ] = {}
 
     async def start(self) -> None:
-        pass
+        """Do nothing: there are no sockets to open."""
 
     async def close(self) -> None:
-        pass
+        """Do nothing: there are no sockets to close."""
 
     def get_rejections(self) -> Mapping[NodeId, tuple[CloseCode, str]]:
         return dict(self.registry.rejections_by_peers)
@@ -271,22 +273,19 @@ class SimPeerTransport:
         """Handle a broken connection to ``peer``, which may already have been replaced by a new one."""
         local_name = self.server.name
         links = self._context.network.links
-        remote_transport = self.server.servers[peer].peer_network
-        # Report a direction as down unless its current connection has already been accepted.
-        accepted_incoming_id = self._accepted_connections.get(peer)
-        if (
-            accepted_incoming_id is None
-            or accepted_incoming_id.connection_number != links[peer, local_name].connection_number
-        ):
+        incoming_id = self._accepted_connections.get(peer)
+        is_incoming_up = (
+            incoming_id is not None
+            and incoming_id.connection_number == links[peer, local_name].connection_number
+        )
+        if not is_incoming_up:
             self._accepted_connections.pop(peer, None)
             self.registry.on_link_down(peer, LinkDirection.IN, "lost")
-        current_outgoing_id = _ConnectionId(
-            self.server.process_number, links[local_name, peer].connection_number
-        )
-        if (
-            remote_transport is None
-            or remote_transport._accepted_connections.get(local_name) != current_outgoing_id
-        ):
+
+        remote = self.server.servers[peer].peer_network
+        outgoing_id = _ConnectionId(self.server.process_number, links[local_name, peer].connection_number)
+        is_outgoing_up = remote is not None and remote._accepted_connections.get(local_name) == outgoing_id
+        if not is_outgoing_up:
             self.registry.on_link_down(peer, LinkDirection.OUT, "lost")
         self.callbacks.on_peer_lost(peer)
 
@@ -318,7 +317,7 @@ class SimPeerTransport:
     async def send_snapshot(
         self, peer: NodeId, offer: SnapshotOffer, chunks: AsyncIterator[Sequence[bytes]]
     ) -> str:
-        """Send a snapshot, and return the peer's final response: "taken" or "not needed".
+        """Send a snapshot, and return ``_SNAPSHOT_INSTALLED`` or ``_SNAPSHOT_NOT_NEEDED``.
 
         Raises ``SnapshotTransferError``, and whatever ``chunks`` raises.
         """
@@ -435,14 +434,14 @@ class SimPeerTransport:
         if is_offer_declined:
             was_committed = transfer.offer.meta.index <= transfer.receiver_commit_index
             self._count_coverage("snapshot not needed" if was_committed else "snapshot matched the log")
-            reply("not needed")
+            reply(_SNAPSHOT_NOT_NEEDED)
             return False
 
         is_last_message = message is None
         if is_last_message:
             if transfer.is_relayed:
                 self._count_coverage("installed snapshot sent on")
-            reply("taken")
+            reply(_SNAPSHOT_INSTALLED)
             return False
 
         reply(_CONTINUE_TRANSFER)

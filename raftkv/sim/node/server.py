@@ -1,10 +1,8 @@
 """A simulated server: a disk that survives restarts, and the successive processes of one node.
 
 Each process runs the real node (``server/runtime.py``) on its own virtual event loop, in a
-``SimEnvironment``. A *batch* is a log entry with commands.
-
-The server also updates the run's *probes* (coverage counters) and its *story* (a timeline for failure
-reports).
+``SimEnvironment``. The server reports what the node stores and applies to the simulation's checkers, and
+counts rare situations in ``world.probes``.
 """
 
 from __future__ import annotations
@@ -92,21 +90,16 @@ class SimServer:
         self,
         name: NodeId,
         context: ClusterContext,
-        setup: ProcessSetupHooks,
+        setup_hooks: ProcessSetupHooks,
         servers: Mapping[NodeId, SimServer],
-        durable: ExpectedDiskState,
+        expected_disk: ExpectedDiskState,
     ) -> None:
-        """Create a server that is down.
-
-        ``servers`` is shared, and contains all servers of the cluster once they have been created.
-        ``durable`` is the simulator's own record of the data that must survive a crash.
-        """
+        """Create a server that is down. ``servers`` will contain all servers of the cluster."""
         self.name = name
         self.context = context
-        self.setup_hooks = setup
+        self.setup_hooks = setup_hooks
         self.servers = servers
-        self.expected_disk = durable
-        # The disk.
+        self.expected_disk = expected_disk
         self.files = SimFileSystem(context.world.random, self._on_directory_synced)
         self.archive = SimArchiveStorage(self.files)
 
@@ -116,23 +109,21 @@ class SimServer:
         # The number of processes started so far, which identifies the current process.
         self.process_number = 0
         self.is_up = False
-
         self.is_open_to_clients = False
-
-        # Whether the process has received SIGTERM.
-        self.is_stopping = False
+        self.is_stopping = False  # after SIGTERM
         # The virtual time at which the last pause ended.
         self.resumed_at_ms = 0.0
-        self.extra_fsync_delay_ms = 0.0
-        # Blocks fsyncs while a fault makes the disk hang.
-        self.fsync_gate = FsyncGate(context.world, name, self.run_in_thread)
 
-        # A separate gate for snapshot writes, so that they can hang while log writes continue.
+        self.extra_fsync_delay_ms = 0.0
+        # Faults use these gates to make all fsyncs hang, or only those of snapshots.
+        self.fsync_gate = FsyncGate(context.world, name, self.run_in_thread)
         self.snapshot_gate = FsyncGate(context.world, name, self.run_in_thread)
 
         # The number of snapshots installed from other nodes, across all processes.
         self.installed_snapshot_count = 0
+
         # Each new process replaces the following objects.
+        self._main_task: asyncio.Task[None] | None = None
         self.loop = VirtualLoop(context.world)  # type: ignore[abstract]
         self.machine = CheckedMachine(self._on_batch_applied)
         self.node: CheckedNode | None = None
@@ -155,8 +146,8 @@ class SimServer:
 
         # If set, a new member starts with ``--add-self`` and this peer address.
         self.add_self_address: Address | None = None
-        self._main_task: asyncio.Task[None] | None = None
 
+        # Counts only log entries that contain commands.
         self._applied_batch_count = 0
 
     # -- the process ---------------------------------------------------------------------------------------
@@ -218,8 +209,8 @@ class SimServer:
             self.context.safety_checker.record_and_check_identity(
                 self.name, identity, joins=self.starts_as_new_member
             )
-            # A new member takes the place of one that lost its disk. The flag stays set until it is a voter
-            # (see ``MemberReplacer``).
+            # A new member replaces one that lost its disk, so its disk counts as replaced until it becomes a
+            # voter (see ``MemberReplacer``).
             self.has_replaced_disk = self.starts_as_new_member
             self.has_detectably_replaced_disk = False
         startup = self._recover_from_disk(config, identity)
@@ -254,14 +245,14 @@ class SimServer:
         self._reset_state_machine()
         work_limit = self.context.world.random.choice(self.context.plan.features.work_limits)
 
-        # Once a startup has begun a repair, startups may fail with corruption until one of them succeeds.
+        # An interrupted repair may leave the disk corrupt, so failures are allowed until a startup succeeds.
         if config.repair and not is_recoverable:
             self.expected_disk.needs_startup_repair = True
         must_succeed = is_recoverable and not self.expected_disk.needs_startup_repair
         try:
             startup = load_startup_state(config, self.files, identity, self.machine)
 
-            # Set the limit directly on the machine, because it may be below the option's minimum.
+            # Bypass ``Config.work_limit``, which doesn't accept the smallest limits that are simulated.
             self.machine.work_limit = work_limit
         except PowerCut:
             self.expected_disk.record_interrupted_startup(
@@ -285,8 +276,8 @@ class SimServer:
         self.setup_hooks.prepare_state_machine(self.machine)
         # Large commands are applied a slice of rows at a time. Vary the slice size by server and process.
         slice_sizes = self.context.plan.features.slice_rows
-        server_offset = int.from_bytes(self.name.encode())
-        size_index = (self.process_number + server_offset) % len(slice_sizes)
+        name_hash = int.from_bytes(self.name.encode())
+        size_index = (self.process_number + name_hash) % len(slice_sizes)
         self.machine.store.rows_per_slice = slice_sizes[size_index]
 
     def _check_and_record_startup(
@@ -329,14 +320,14 @@ class SimServer:
             return
         self.loop.call_later_off_loop(0.0, terminate)
 
-    def _on_loop_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    def _on_loop_exception(self, loop: asyncio.AbstractEventLoop, details: dict[str, Any]) -> None:
         """Fail the run if an event loop callback raised an exception, which indicates a bug.
 
         Other errors are ignored, because reporting them depends on the garbage collector.
         """
-        is_from_callback = "handle" in context
+        is_from_callback = "handle" in details
         if is_from_callback:
-            self.context.world.fail(context["exception"])
+            self.context.world.fail(details["exception"])
 
     def cut_power(self, torn_writes: TornWriteMode) -> None:
         """Simulate a power cut. ``torn_writes`` determines what remains of unsynced data."""
@@ -440,7 +431,8 @@ class SimServer:
         # During startup, ``_recover_from_disk`` checks the files instead.
         if self.node is not None:
             # A node retains two snapshots, but may lose one to a full disk or to a scrub (integrity check).
-            may_retain_only_one = self.files.was_space_ever_limited or self.context.plan.scrub_interval_ms
+            is_scrubbing_enabled = bool(self.context.plan.scrub_interval_ms)
+            may_retain_only_one = self.files.was_space_ever_limited or is_scrubbing_enabled
             self.expected_disk.record_remaining_snapshots(
                 durable_names, required_count=1 if may_retain_only_one else 2
             )
@@ -626,6 +618,7 @@ class SimEnvironment:
         self.lock = lock
         self.random = server.context.world.random
         self.clock = server.loop.time
+        # Only simulations that configure history archives give their nodes a wall clock.
         self.wall_clock = server.wall_clock if server.context.plan.archive_limits_bytes else None
         self.memory_bytes = server.context.plan.memory_bytes
 
@@ -636,8 +629,8 @@ class SimEnvironment:
         return self._server.log_writer
 
     def create_peer_transport(self, local_hello: Hello, callbacks: PeerCallbacks) -> SimPeerTransport:
-        transport = self._server.peer_network = SimPeerTransport(self._server, local_hello, callbacks)
-        return transport
+        self._server.peer_network = SimPeerTransport(self._server, local_hello, callbacks)
+        return self._server.peer_network
 
     def create_io_thread(self, name: str) -> SimIoThread:
         return SimIoThread(self._server, name)

@@ -1,14 +1,10 @@
 """Instruments the client library, to record the calls of the user's code under test and to trigger faults.
 
-The user's programs run in simulated processes, each represented by its event loop (``ProgramLoop``). Their
-calls are recorded in the *story*, the step-by-step report of a run, and in the history that is checked for
-linearizability.
+Calls are recorded in the run's human-readable timeline, and in the history that is checked for
+linearizability. The nodes' state machine is observed too, to detect a write that is applied although the
+client has reported otherwise.
 
-The nodes' state machine is observed too, to detect a write that is applied although the client has reported
-otherwise. Such writes are matched by the idempotency key that the client generates (``NumberedKey``).
-
-Methods are patched on their classes, so that clients that a program creates itself are observed too. Each
-``_observe_...`` function receives the original function and its arguments, and is responsible for calling it.
+Each ``_observe_...`` function receives the original function and its arguments, and must call it.
 """
 
 from __future__ import annotations
@@ -71,8 +67,8 @@ _cached_signature = cache(inspect.signature)
 
 @contextmanager
 def observe_client_calls() -> Iterator[None]:
-    """Patch the observers into the client and the state machine for the duration of the block."""
-    observers: list[tuple[object, str, Method]] = [
+    """Patch the observers in during the block. Patching classes also covers a program's own clients."""
+    client_observers: list[tuple[object, str, Method]] = [
         # Workers call the user's function through ``_capture_error``.
         (lifecycle, "_capture_error", _observe_worker_function),
         (BaseLock, "acquire", _observe_lock_acquire),
@@ -83,19 +79,20 @@ def observe_client_calls() -> Iterator[None]:
     ]
     for cls in (AsyncClient, AsyncTxnBuilder):
         methods = [name for name, member in vars(cls).items() if inspect.iscoroutinefunction(member)]
-        observers += [
+        client_observers += [
             (cls, name, _observe_request)
             for name in methods
             if not name.startswith("_") and name not in _IGNORED_METHODS
         ]
+    node_observers: dict[str, Method] = {
+        "execute_once": _observe_idempotent_command,
+        "execute_new_numbered_writes": _observe_bulk_writes,
+    }
     with ExitStack() as stack:
-        for owner, name, observer in observers:
+        for owner, name, observer in client_observers:
             patch(stack, owner, name, _wrap_with_observer(getattr(owner, name), observer))
         patch(stack, lifecycle, "stop_on_sigterm", _stop_on_simulated_sigterm)
-        for name, observer in (
-            ("execute_once", _observe_idempotent_command),
-            ("execute_new_numbered_writes", _observe_bulk_writes),
-        ):
+        for name, observer in node_observers.items():
             patch(stack, machine, name, partial(observer, getattr(machine, name)))
         yield
 
@@ -115,8 +112,8 @@ def _wrap_with_observer(method: Method, observer: Method) -> Method:
     def wrapper(*args: Any, **options: Any) -> Any:
         loop = running_loop()
         caller_module = str(sys._getframe(1).f_globals.get("__name__"))
-        is_internal_call = caller_module.startswith("raftkv.client.")
-        if not isinstance(loop, ProgramLoop) or (is_internal_call and observer is _observe_request):
+        is_internal_request = observer is _observe_request and caller_module.startswith("raftkv.client.")
+        if not isinstance(loop, ProgramLoop) or is_internal_request:
             return method(*args, **options)
         coroutine = observer(loop, method, *args, **options)
 
@@ -128,47 +125,47 @@ def _wrap_with_observer(method: Method, observer: Method) -> Method:
 
 
 async def _observe_request(
-    loop: ProgramLoop, original: Method, client: Any, /, *args: Any, **options: Any
+    process_loop: ProgramLoop, original: Method, client_or_builder: Any, /, *args: Any, **options: Any
 ) -> Any:
-    """Record a request and its result, and allow a fault before it is sent and after it succeeds."""
-    run = get_program_run(loop)
+    """Record a request and its result. A fault may be injected before it is sent and after it succeeds."""
+    run = get_program_run(process_loop)
     method_name = original.__name__
 
     # A batch's operations may be an iterator. Convert them to a list, because they are also recorded.
     if method_name == "batch":
         operations = args[0] if args else options.pop("operations", ())
         args = (list(operations), *args[1:])
-    await run.faults.maybe_inject_step_fault(loop)
-    request_coroutine = original(client, *args, **options)
-    arguments = _cached_signature(original).bind(client, *args, **options).arguments
-    # A transaction is passed in its builder, so record it as if it were an argument.
-    if isinstance(client, AsyncTxnBuilder):
-        arguments["txn"] = client.txn
-        args = (client.txn,)
+    await run.faults.maybe_inject_step_fault(process_loop)
+    request_coroutine = original(client_or_builder, *args, **options)
+    arguments = _cached_signature(original).bind(client_or_builder, *args, **options).arguments
+    # A builder holds its transaction, so record that as if it were an argument.
+    if isinstance(client_or_builder, AsyncTxnBuilder):
+        arguments["txn"] = client_or_builder.txn
+        args = (client_or_builder.txn,)
     call_text = format_call(method_name, args, options)
-    recorded_call = run.history.record_call(loop.name, method_name, arguments)
+    recorded_call = run.history.record_call(process_loop.name, method_name, arguments)
     # The TTLs that the program uses determine how long faults must last to expire them.
     run.faults.record_ttl(arguments.get("ttl"))
 
     # A method counts as a write if it takes an idempotency key, or is ``delete_prefix``, which takes none.
     is_write = "idempotency_key" in _cached_signature(original).parameters or method_name == "delete_prefix"
     if is_write:
-        run.writes_in_flight[recorded_call] = loop, call_text
+        run.writes_in_flight[recorded_call] = process_loop, call_text
     try:
         result = await request_coroutine
     except BaseException as error:
         run.history.record_result(recorded_call, error)
-        loop.add_to_story(f"calls {call_text}{format_error_suffix(error)}")
+        process_loop.add_to_story(f"calls {call_text}{format_error_suffix(error)}")
         raise
     finally:
         run.writes_in_flight.pop(recorded_call, None)
     run.history.record_result(recorded_call, result)
-    loop.add_to_story(f"calls {call_text}{format_result_suffix(result)}")
-    await run.faults.maybe_inject_step_fault(loop)
+    process_loop.add_to_story(f"calls {call_text}{format_result_suffix(result)}")
+    await run.faults.maybe_inject_step_fault(process_loop)
     return result
 
 
-async def _observe_retrying_call(loop: ProgramLoop, original: Method, call: RetryingCall[Any]) -> Any:
+async def _observe_retrying_call(process_loop: ProgramLoop, original: Method, call: RetryingCall[Any]) -> Any:
     """Record writes that the client reports as not applied.
 
     Failed requests pass through ``RetryingCall.run``, including those that were sent over a WebSocket.
@@ -179,7 +176,9 @@ async def _observe_retrying_call(loop: ProgramLoop, original: Method, call: Retr
         if error.outcome is Outcome.NOT_APPLIED:
             idempotency_key = parse_numbered_key(call._request.idempotency_key or "")
             if idempotency_key:
-                get_program_run(loop).outcome_checker.record_not_applied(idempotency_key, loop.name, error)
+                get_program_run(process_loop).outcome_checker.record_not_applied(
+                    idempotency_key, process_loop.name, error
+                )
         raise
 
 
@@ -195,11 +194,11 @@ def _observe_idempotent_command(
 
 
 def _observe_bulk_writes(
-    original: Method, state: Any, client: str, writes: Iterable[SequencedCommand], *args: Any
+    original: Method, state: Any, client_id: str, writes: Iterable[SequencedCommand], *args: Any
 ) -> Any:
     """Execute writes through the state machine's bulk path, and record those that weren't rejected."""
     writes, writes_copy = tee(writes)
-    results = original(state, client, writes, *args)
+    results = original(state, client_id, writes, *args)
     # The bulk path may stop early, so there may be fewer results than writes.
     for result, write in zip(results, writes_copy, strict=False):
         if not isinstance(result, RejectedResult):
@@ -212,46 +211,49 @@ def _record_applied_write(idempotency_key: NumberedKey) -> None:
         get_program_run(loop).outcome_checker.record_applied(idempotency_key)
 
 
-async def _observe_worker_function(loop: ProgramLoop, original: Method, user_function: Method) -> Any:
+async def _observe_worker_function(process_loop: ProgramLoop, original: Method, user_function: Method) -> Any:
     """Run a worker's function, and fail the test on a failed assertion, which the worker would only log."""
     error = await original(user_function)
     if isinstance(error, AssertionError):
-        get_program_run(loop).report_exception(loop.name, error)
+        get_program_run(process_loop).report_exception(process_loop.name, error)
     return error
 
 
-async def _observe_lock_acquire(loop: ProgramLoop, original: Method, lock: BaseLock, **options: Any) -> int:
-    loop.waiting_for_lock_since_ms = get_program_run(loop).world.now_ms
+async def _observe_lock_acquire(
+    process_loop: ProgramLoop, original: Method, lock: BaseLock, **options: Any
+) -> int:
+    process_loop.waiting_for_lock_since_ms = get_program_run(process_loop).world.now_ms
     try:
         token: int = await original(lock, **options)
     except RaftkvError as error:
-        loop.add_to_story(f"doesn't get {lock}{format_error_suffix(error)}")
+        process_loop.add_to_story(f"doesn't get {lock}{format_error_suffix(error)}")
         raise
     finally:
-        loop.waiting_for_lock_since_ms = _NOT_WAITING
-    loop.held_lock_count += 1
-    get_program_run(loop).lock_holders_by_lease[lock.lease] = loop.name, str(lock)
-    loop.add_to_story(f"gets {lock}, fencing token {token}")
+        process_loop.waiting_for_lock_since_ms = _NOT_WAITING
+    process_loop.held_lock_count += 1
+    get_program_run(process_loop).lock_holders_by_lease[lock.lease] = process_loop.name, str(lock)
+    process_loop.add_to_story(f"gets {lock}, fencing token {token}")
 
-    # Allow a fault that targets lock holders. Don't await here, because the task could be cancelled after it
-    # has already acquired the lock.
-    get_program_run(loop).faults.fire_trigger(_HOLDING_LOCK_TRIGGER, loop)
+    # Don't await here, because the task could be cancelled after it has already acquired the lock.
+    get_program_run(process_loop).faults.fire_trigger(_HOLDING_LOCK_TRIGGER, process_loop)
     return token
 
 
-async def _observe_lock_release(loop: ProgramLoop, original: Method, lock: BaseLock, **options: Any) -> None:
+async def _observe_lock_release(
+    process_loop: ProgramLoop, original: Method, lock: BaseLock, **options: Any
+) -> None:
     # Without a fencing token, the lock isn't held, so there is nothing to record.
     if lock._fencing_token is None:
         await original(lock, **options)
         return
-    run = get_program_run(loop)
+    run = get_program_run(process_loop)
     lease_id = lock.lease
     is_lost = lock.lost
-    loop.held_lock_count -= 1
-    loop.add_to_story(f"notices that it has lost {lock}" if is_lost else f"releases {lock}")
+    process_loop.held_lock_count -= 1
+    process_loop.add_to_story(f"notices that it has lost {lock}" if is_lost else f"releases {lock}")
     if not is_lost and (holder := run.lock_holders_by_lease.pop(lease_id, None)):
         # If the lease still exists after the delay, the release hasn't reached the cluster. In that case,
-        # track the lease again, so that the story shows when it ends.
+        # track the lease again, so that the timeline shows when it ends.
         def track_lease_if_alive() -> None:
             if run.cluster.leases.get(lease_id):
                 run.lock_holders_by_lease[lease_id] = holder
@@ -261,20 +263,20 @@ async def _observe_lock_release(loop: ProgramLoop, original: Method, lock: BaseL
 
 
 async def _observe_lease_start(
-    loop: ProgramLoop, original: Method, lease: AsyncKeptLease, **options: Any
+    process_loop: ProgramLoop, original: Method, lease: AsyncKeptLease, **options: Any
 ) -> None:
-    get_program_run(loop).faults.record_ttl(lease.ttl_s, is_renewed=True)
+    get_program_run(process_loop).faults.record_ttl(lease.ttl_s, is_renewed=True)
     await original(lease, **options)
 
 
 async def _observe_work_partition_change(
-    loop: ProgramLoop, original: Method, /, *args: Any, **options: Any
+    process_loop: ProgramLoop, original: Method, /, *args: Any, **options: Any
 ) -> Any:
-    """Record the work partitions that a process gains or loses, and allow a fault as for a lock holder."""
+    """Record the partitions that a process gains or loses, and expose it to the faults for lock holders."""
     change = await original(*args, **options)
     if change is not None:
         for verb, partitions in (("gets", change.gained), ("gives up", change.lost)):
             if partitions:
-                loop.add_to_story(f"{verb} the partitions {short_repr(sorted(partitions))}")
-        get_program_run(loop).faults.fire_trigger(_HOLDING_LOCK_TRIGGER, loop)
+                process_loop.add_to_story(f"{verb} the partitions {short_repr(sorted(partitions))}")
+        get_program_run(process_loop).faults.fire_trigger(_HOLDING_LOCK_TRIGGER, process_loop)
     return change

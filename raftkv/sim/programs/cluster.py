@@ -1,7 +1,7 @@
-"""Three simulated nodes with the real REST API, against which users test their own programs.
+"""Three simulated nodes with the real REST API, against which users test their own client programs.
 
-A *program* is application code that uses a raftkv client. It is under test here, not raftkv, so the
-simulator's invariant checks are disabled. They would take a quarter of the running time.
+raftkv itself isn't under test here, so the simulator's invariant checks are disabled. They would take a
+quarter of the running time.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class _UncheckedNode(CheckedNode):
     It extends ``CheckedNode`` only because ``SimServer`` requires that type.
     """
 
-    # Undo the overrides of ``CheckedNode``.
+    # Use the production implementations, instead of the checking ones in ``CheckedNode``.
     replica_class = NodeRuntime.replica_class
     _on_envelopes = NodeRuntime._on_envelopes
 
@@ -66,7 +66,7 @@ class _UncheckedNode(CheckedNode):
         self._report_applied: Callable[[CheckedNodeHost, Entry], None] = cluster.on_entry_applied
 
     def _on_turn_with_changes(self, ready: Ready) -> None:
-        """After each iteration of the node's driver, report the last entry that it applied."""
+        """Report the last of the entries that the node has just applied."""
         super()._on_turn_with_changes(ready)
         if ready.committed:
             self._report_applied(self._server, ready.committed[-1])
@@ -79,7 +79,7 @@ class ProgramClusterSimulation(Simulation):
     checks_invariants = False
 
     def __init__(self, seed: int, loop_owner: HostLoopOwner, on_applied: Callable[[], None]) -> None:
-        """``on_applied`` is called after each turn in which a node is the first to apply some entries."""
+        """``on_applied`` is called whenever a node is the first to apply some entries."""
         super().__init__(seed, world=loop_owner.world, plan=_PLAN)
         for server in self.servers.values():
             server.files.total_bytes = _DISK_BYTES
@@ -92,11 +92,11 @@ class ProgramClusterSimulation(Simulation):
 
         # The index and term of the latest entry that any node has applied.
         self._last_applied_index = self._last_applied_term = 0
-        self.network.is_traced = False
+        self.endpoints = [f"http://{name}:{_CLIENT_PORT}" for name in self.servers]
 
+        self.network.is_traced = False
         # ``ProgramFaultInjector`` injects the faults instead.
         self.faults.stop()
-        self.endpoints = [f"http://{name}:{_CLIENT_PORT}" for name in self.servers]
 
     @property
     def leader(self) -> SimServer | None:
@@ -116,14 +116,14 @@ class ProgramClusterSimulation(Simulation):
             self._on_applied()
 
     def make_loop(self, name: str, clock_rate: float, get_disk_wait_s: Callable[[], float]) -> VirtualLoop:
-        """Create a node's event loop. All hosts share one clock here, so the clock options are ignored."""
+        """Create a node's event loop. The clock options are ignored: nodes and programs share one clock."""
         return HostLoop(self._loop_owner, name)  # type: ignore[abstract]
 
     def make_front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
         """Serve the REST API on the simulated sockets, and return a stub that tracks whether it is open."""
-        rest = RestServer(database, build_api_limits(config))
+        rest_server = RestServer(database, build_api_limits(config))
         # Wrap authentication, so that a fault can lock a process out without any real accounts.
-        authenticate = rest._dispatcher._authenticate
+        original_authenticate = rest_server._dispatcher._authenticate
 
         async def authenticate_unless_rejected(exchange: HttpExchange, route: Route | None) -> Database:
             # A simulated process's address is its name.
@@ -131,8 +131,8 @@ class ProgramClusterSimulation(Simulation):
             error_class = self.access_errors_by_process.get(process_name)
             if error_class is not None:
                 raise error_class("an operator has locked this process out by mistake")
-            return await authenticate(exchange, route)
+            return await original_authenticate(exchange, route)
 
-        rest._dispatcher._authenticate = authenticate_unless_rejected  # type: ignore[method-assign]
-        self._loop_owner.sockets.listeners[server.name] = server.loop, rest
+        rest_server._dispatcher._authenticate = authenticate_unless_rejected  # type: ignore[method-assign]
+        self._loop_owner.sockets.listeners[server.name] = server.loop, rest_server
         return StubFrontEnd(server)

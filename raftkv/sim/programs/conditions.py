@@ -1,4 +1,4 @@
-"""Evaluation of the ``sim.always`` and ``sim.eventually`` conditions, and reporting of their variables."""
+"""Checks a simulation test's invariants (``sim.always``) and final conditions (``sim.eventually``)."""
 
 from __future__ import annotations
 
@@ -33,29 +33,29 @@ class CheckerOwner(Protocol):
 class ConditionChecker:
     """Holds and evaluates the conditions of one run.
 
-    With ``shows_variables``, changes to the plain data in the conditions' closures are recorded in the story
-    (the run's step-by-step report), which is slow.
+    With ``shows_variables``, the run's report also shows each change of their variables, which is slow.
     """
 
     def __init__(self, run: CheckerOwner, *, shows_variables: bool) -> None:
         self.always_conditions: list[ConditionFunction] = []
         self.eventually_conditions: list[ConditionFunction] = []
 
-        # True while a condition function is being called, but not while an async condition is being awaited.
-        # Fake services respond synchronously during that time.
+        # While this is set, calls to the test's fake services bypass the network, and need no ``await``.
         self.is_calling_condition = False
         self._run = run
         # Variable name -> its last formatted value. None if variables aren't shown.
         self._recorded_values: dict[str, str] | None = {} if shows_variables else None
 
     def record_variable_changes(self, process_name: str) -> None:
-        """Add each variable that has changed to the story, and attribute the change to the process."""
-        if self._recorded_values is not None:
-            for condition in (*self.always_conditions, *self.eventually_conditions):
-                for name, text in _format_closure_variables(condition):
-                    if self._recorded_values.setdefault(name, text) != text:
-                        self._recorded_values[name] = text
-                        self._run.world.record_story_event(process_name, f"changes {name} to {text}")
+        """Report each closure variable that has changed, and attribute the change to the process."""
+        if self._recorded_values is None:
+            return
+        for condition in (*self.always_conditions, *self.eventually_conditions):
+            for name, text in _format_closure_variables(condition):
+                previous_text = self._recorded_values.get(name)
+                self._recorded_values[name] = text
+                if previous_text is not None and text != previous_text:
+                    self._run.world.record_story_event(process_name, f"changes {name} to {text}")
 
     def check_always(self, process_name: str) -> None:
         """Check the ``always`` conditions after the process has run a callback."""
@@ -106,15 +106,12 @@ class RunFailure(Exception):
 
 
 def _is_passing_result(condition: ConditionFunction, result: object) -> bool:
-    """Return whether ``result`` means that the condition holds.
-
-    None passes unless the function can return other values, because a function without ``return`` is assumed
-    to use ``assert``.
-    """
+    """Return whether ``result`` means that the condition holds."""
     if result is not None:
         return bool(result)
     code = _get_code_object(condition)
-    return code is None or not _can_return_non_none(code)
+    # A function that never returns a value is assumed to use ``assert``, so it passes by not raising.
+    return code is None or _always_returns_none(code)
 
 
 def _get_code_object(condition: Any) -> CodeType | None:
@@ -124,28 +121,30 @@ def _get_code_object(condition: Any) -> CodeType | None:
 
 
 @cache
-def _can_return_non_none(code: CodeType) -> bool:
-    """Return whether the bytecode can return anything other than the constant None."""
+def _always_returns_none(code: CodeType) -> bool:
+    """Return whether every return instruction in the bytecode returns the constant None."""
     for previous, instruction in pairwise(dis.get_instructions(code)):
         if instruction.opname == "RETURN_CONST" and instruction.argval is not None:
-            return True
-        is_none = previous.opname in ("LOAD_CONST", "LOAD_COMMON_CONSTANT") and previous.argval is None
-        if instruction.opname == "RETURN_VALUE" and not is_none:
-            return True
-    return False
+            return False
+        has_loaded_none = (
+            previous.opname in ("LOAD_CONST", "LOAD_COMMON_CONSTANT") and previous.argval is None
+        )
+        if instruction.opname == "RETURN_VALUE" and not has_loaded_none:
+            return False
+    return True
 
 
-def _build_failure(method_name: str, condition: ConditionFunction, result: object) -> RunFailure:
-    """Describe a failed condition. ``result`` is its return value, or the exception that it raised."""
-    error = result if isinstance(result, BaseException) else None
+def _build_failure(condition_type: str, condition: ConditionFunction, result_or_error: object) -> RunFailure:
+    """Describe a failed condition, with the current values of its variables."""
+    error = result_or_error if isinstance(result_or_error, BaseException) else None
     code = _get_code_object(condition)
-    condition_text = f"sim.{method_name}({short_repr(condition) if code is None else code.co_name})"
+    condition_text = f"sim.{condition_type}({short_repr(condition) if code is None else code.co_name})"
     # A lambda has no useful name, so show its source line, without a trailing comment.
     if code is not None and code.co_name == "<lambda>":
         source_line = linecache.getline(code.co_filename, code.co_firstlineno)
         condition_text = source_line.partition("  # ")[0].strip() or condition_text
     variables = ", ".join(f"{name} = {text}" for name, text in _format_closure_variables(condition))
-    problem = "returns None instead of True" if result is None else "is false"
+    problem = "returns None instead of True" if result_or_error is None else "is false"
     if error:
         problem = f"raises {summarize_error(error)}"
     text = f"{condition_text} {problem}"

@@ -1,16 +1,11 @@
-"""Fault scheduling and injection for the simulation of a user's program that is a client of raftkv.
-
-The program runs in simulated *processes*, each with its own event loop, whereas *nodes* form the raftkv
-cluster. A process takes a *step* when it makes a call or sleeps.
+"""Injects faults into the simulated processes of a user's program, and into the raftkv nodes that they use.
 
 A program may run for milliseconds or minutes, and is vulnerable only during short windows. Most faults are
-therefore scheduled not for a time, but for the nth occurrence of an event, called a *trigger*: for example,
-the third step of a process that holds a lock. Early occurrences are more likely, so that short programs get
-faults too. The duration of a fault is scaled to the TTLs that the program uses.
+therefore scheduled not for a time, but for the nth occurrence of a trigger, such as the third request to a
+database. The duration of a fault is scaled to the TTLs that the program uses.
 
 Each kind of fault is implemented by the method ``_inject_<kind>``, except for the "request" faults, which
-``services.py`` implements. ``record_story_event`` adds a sentence to the account of the run that the user
-sees.
+``services.py`` implements.
 """
 
 from __future__ import annotations
@@ -42,9 +37,9 @@ _NODE_FAULTS = ("kill_node", "pause_node", "isolate_node", "split_nodes", "slow_
 _FAULTS_BY_TRIGGER = {
     # A random time during the run.
     "time": (*_PROCESS_FAULTS, *_NODE_FAULTS, "slow", "restart_all"),
-    # A step of any process.
+    # Any process makes a call or sleeps.
     "step": (*_PROCESS_FAULTS, *_PROCESS_FAULTS, *_NODE_FAULTS, "slow", "restart_all"),
-    # A step of a process that holds a lock or is a leader.
+    # The same, for a process that holds a lock or is a leader.
     "holding": _PROCESS_FAULTS,
     # The cluster commits an entry while a process waits for a write.
     "commit": ("kill_leader", "pause_leader", "outage", "isolate", "kill"),
@@ -80,6 +75,8 @@ _SEED_BITS = 32
 _MAX_RENEWED_TTL_MS = 3_600_000.0
 
 _CLIENT_TIMEOUT_MS = 10_000.0
+_MIN_NETWORK_DELAY_MS = 50
+_MAX_NETWORK_DELAY_MS = 3000
 
 # Choices for the time after which a proxy terminates an idle connection.
 _PROXY_IDLE_TIMEOUTS_S = (2, 4, 15, 30, 60)
@@ -129,13 +126,10 @@ class FaultInjectorOwner(Protocol):
 
 
 class ProgramFaultInjector:
-    """Draws and injects the faults of one run.
+    """Draws and injects the faults of one run: all of them, or only those in ``fault_numbers``."""
 
-    A fault's ``at_ms`` is meaningful only in ``injected``, where it is the time of the injection. If ``only``
-    is given, only the faults with those numbers are scheduled.
-    """
-
-    def __init__(self, run: FaultInjectorOwner, only: frozenset[int] | None) -> None:
+    def __init__(self, run: FaultInjectorOwner, fault_numbers: frozenset[int] | None) -> None:
+        # The faults injected so far, with ``at_ms`` set to the time of the injection.
         self.injected: list[ScheduledFault] = []
         # Set by the run when no more faults may be injected.
         self.has_injection_ended = False
@@ -144,18 +138,15 @@ class ProgramFaultInjector:
         self._servers = list(run.cluster.servers.values())
         self._ttls_ms: list[float] = []
         self._trigger_counts: Counter[str] = Counter()
-
         self._faults_by_occurrence: dict[_TriggerOccurrence, ScheduledFault] = {}
+        self._pending_repairs: list[Callback] = []
 
-        # Keyed by the callback that repairs the fault. Only pending repairs are included.
-        self._repair_deadlines_ms: dict[Callback, float] = {}
-
-        # Each injection replaces ``_random`` with a generator for that fault's own seed, so that its random
-        # choices stay the same when ``only`` omits other faults.
+        # Each injection reseeds this with the fault's own seed, so that the fault's random choices stay the
+        # same when other faults are omitted.
         self._random = Random(f"faults of {run.seed}")
         faults = _draw_faults(self._random, refusal_random=Random(f"refusal of {run.seed}"))
         for number, (occurrence, fault) in enumerate(faults.items(), start=1):
-            if only is None or number in only:
+            if fault_numbers is None or number in fault_numbers:
                 self._faults_by_occurrence[occurrence] = ScheduledFault(
                     number, at_ms=0.0, kind=fault.kind, seed=fault.seed
                 )
@@ -165,16 +156,16 @@ class ProgramFaultInjector:
         for (trigger, _), fault in self._faults_by_occurrence.items():
             inject = partial(self._dispatch_fault, fault, process=None)
             if trigger == "time":
-                self._world.call_later(_seed_to_fraction(fault) * duration_ms, inject)
+                self._world.call_later(_seed_to_fraction(fault.seed) * duration_ms, inject)
             elif trigger == "start":
                 self._world.call_later(0.0, inject)
 
     @property
     def are_all_repaired(self) -> bool:
-        return not self._repair_deadlines_ms
+        return not self._pending_repairs
 
     def repair_all_now(self) -> None:
-        for repair in list(self._repair_deadlines_ms):
+        for repair in list(self._pending_repairs):
             self._run_repair(repair)
 
     def record_ttl(self, ttl: object, *, is_renewed: bool = False) -> None:
@@ -203,9 +194,8 @@ class ProgramFaultInjector:
     def fire_step_triggers(self, process_loop: ProgramLoop, within_ms: float = 0.0) -> bool:
         """Fire "step", and also "holding" if the process holds a lock. Return whether a fault is due."""
         has_step_fault = self.fire_trigger("step", process_loop, within_ms)
-        has_holding_fault = process_loop.held_lock_count > 0 and self.fire_trigger(
-            "holding", process_loop, within_ms
-        )
+        holds_lock = process_loop.held_lock_count > 0
+        has_holding_fault = holds_lock and self.fire_trigger("holding", process_loop, within_ms)
         return has_step_fault or has_holding_fault
 
     def fire_trigger(self, trigger: str, process_loop: ProgramLoop, within_ms: float = 0.0) -> bool:
@@ -216,7 +206,7 @@ class ProgramFaultInjector:
         fault = self._count_trigger_and_get_fault(trigger, process_loop)
         if fault is not None:
             inject = partial(self._dispatch_fault, fault, self._run.processes[process_loop.name])
-            self._world.call_later(_seed_to_fraction(fault) * within_ms, inject)
+            self._world.call_later(_seed_to_fraction(fault.seed) * within_ms, inject)
         return fault is not None
 
     def on_commit(self) -> None:
@@ -251,14 +241,17 @@ class ProgramFaultInjector:
         the target is a random unfinished process, preferably one that holds a lock.
         """
         unfinished = [candidate for candidate in self._run.processes.values() if not candidate.has_finished]
-        if unfinished and not self.has_injection_ended:
-            self._record_injection_and_reseed(fault)
-            lock_holders = [
-                candidate
-                for candidate in unfinished
-                if candidate.loop is not None and candidate.loop.held_lock_count
-            ]
-            getattr(self, f"_inject_{fault.kind}")(process or self._random.choice(lock_holders or unfinished))
+        if not unfinished or self.has_injection_ended:
+            return
+        self._record_injection_and_reseed(fault)
+        lock_holders = [
+            candidate
+            for candidate in unfinished
+            if candidate.loop is not None and candidate.loop.held_lock_count
+        ]
+        target = process or self._random.choice(lock_holders or unfinished)
+        inject = getattr(self, f"_inject_{fault.kind}")
+        inject(target)
 
     # -- repairs -------------------------------------------------------------------------------------------
 
@@ -270,23 +263,23 @@ class ProgramFaultInjector:
         """
         random = self._random
         ttls_ms = self._ttls_ms or [_CLIENT_TIMEOUT_MS]
-        # As above, repeating a choice makes it more likely.
+        # The unit is a TTL two times out of three.
         unit_ms = random.choice((random.choice(ttls_ms), random.choice(ttls_ms), _CLIENT_TIMEOUT_MS))
         min_factor, max_factor = random.choice(((0.0, 1.0), (1.0, 2.0), (1.0, 2.0), (2.0, 4.0)))
         return unit_ms * random.uniform(min_factor, max_factor)
 
     def _schedule_repair(self, repair: Callback, after_ms: float | None = None) -> None:
         """Undo a fault by calling ``repair`` after ``after_ms``, or by default after a random duration."""
-        # Wrap the callback, so that scheduling it twice creates two distinct dictionary keys.
+        # Wrap the callback, so that scheduling it twice creates two distinct pending repairs.
         unique_repair = partial(repair)
         if after_ms is None:
             after_ms = self._draw_duration_ms()
-        deadline_ms = self._world.now_ms + after_ms
-        self._repair_deadlines_ms[unique_repair] = deadline_ms
-        self._world.call_at(deadline_ms, partial(self._run_repair, unique_repair))
+        self._pending_repairs.append(unique_repair)
+        self._world.call_at(self._world.now_ms + after_ms, partial(self._run_repair, unique_repair))
 
     def _run_repair(self, repair: Callback) -> None:
-        if self._repair_deadlines_ms.pop(repair, None) is not None:
+        if repair in self._pending_repairs:
+            self._pending_repairs.remove(repair)
             repair()
 
     # -- processes -----------------------------------------------------------------------------------------
@@ -361,7 +354,7 @@ class ProgramFaultInjector:
     def _inject_slow(self, host: SimProcess | SimServer) -> None:
         """Temporarily delay the network traffic of ``host``."""
         delays_ms = self._run.sockets.host_delays_ms
-        delays_ms[host.name] = 50 * 60 ** self._random.random()  # log-uniform from 50 ms to 3 s
+        delays_ms[host.name] = _draw_log_uniform(self._random, _MIN_NETWORK_DELAY_MS, _MAX_NETWORK_DELAY_MS)
 
         def speed_up() -> None:
             delays_ms.pop(host.name, None)
@@ -475,31 +468,37 @@ def _draw_faults(random: Random, refusal_random: Random) -> dict[_TriggerOccurre
         for _ in range(random.choice(_FAULT_COUNT_CHOICES)):
             occurrence = _TriggerOccurrence(trigger, _draw_occurrence_number(random))
             faults[occurrence] = _DrawnFault(random.choice(kinds), random.getrandbits(_SEED_BITS))
+
     if random.random() < _PROXY_PROBABILITY:
         add_unless_occupied(_PROXY_AT_START, "proxy")
+
     for trigger in _DEPLOY_TRIGGERS:
         for _ in range(random.choice(_FAULT_COUNT_CHOICES)):
             add_unless_occupied(_TriggerOccurrence(trigger, _draw_occurrence_number(random)), "deploy")
+
     if random.random() < _BALANCER_PROBABILITY:
         add_unless_occupied(_BALANCER_AT_START, "balancer")
+
     if random.random() < _FOREIGN_SERVER_PROBABILITY:
         number = _draw_occurrence_number(random)
-        add_unless_occupied(
-            _TriggerOccurrence(random.choice(_FOREIGN_SERVER_TRIGGERS), number), "foreign_server"
-        )
+        trigger = random.choice(_FOREIGN_SERVER_TRIGGERS)
+        add_unless_occupied(_TriggerOccurrence(trigger, number), "foreign_server")
+
     if refusal_random.random() < _REFUSAL_PROBABILITY:
         number = _draw_occurrence_number(refusal_random)
-        add_unless_occupied(
-            _TriggerOccurrence(refusal_random.choice(_REFUSAL_TRIGGERS), number), "refusal", refusal_random
-        )
+        trigger = refusal_random.choice(_REFUSAL_TRIGGERS)
+        add_unless_occupied(_TriggerOccurrence(trigger, number), "refusal", refusal_random)
     return faults
 
 
 def _draw_occurrence_number(random: Random) -> int:
-    """Draw how many times a trigger must occur for a fault to be due. Small counts are more likely."""
-    return int(random.choice(_OCCURRENCE_NUMBER_LIMITS) ** random.random())
+    """Draw how often a trigger must occur for a fault. Favors low counts, so short programs get faults."""
+    return int(_draw_log_uniform(random, 1, random.choice(_OCCURRENCE_NUMBER_LIMITS)))
 
 
-def _seed_to_fraction(fault: ScheduledFault) -> float:
-    """Return a number in [0, 1) that depends only on the fault's seed."""
-    return fault.seed / (1 << _SEED_BITS)
+def _draw_log_uniform(random: Random, low: float, high: float) -> float:
+    return float(low * (high / low) ** random.random())
+
+
+def _seed_to_fraction(seed: int) -> float:
+    return seed / (1 << _SEED_BITS)

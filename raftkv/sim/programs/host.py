@@ -20,7 +20,7 @@ from raftkv.sim.world.network_loop import NetworkLoop
 from raftkv.sim.world.sockets import SocketNetwork
 from raftkv.sim.world.world import SimWorld
 
-# The test function's process name in a story (the step-by-step report of a run).
+# The test function's process name in the timeline of a run.
 TEST_PROCESS = "test"
 USE_FAKE_HINT = "Replace it with an object in memory, and pass that to sim.service()"
 USE_TASKS_HINT = "Call the function directly, or use asyncio.create_task() or sim.process()"
@@ -95,7 +95,7 @@ class ProgramLoop(HostLoop):
         self.after_callback = lambda: run.conditions.check_always(name)
 
     def add_to_story(self, action: str) -> None:
-        """Add an action of this process to the story, after any changes to the conditions' variables."""
+        """Add an action of this process to the timeline, after any changes to the conditions' variables."""
         self.run.conditions.record_variable_changes(self.name)
         self.run.world.record_story_event(self.name, action)
 

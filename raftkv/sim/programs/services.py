@@ -1,7 +1,6 @@
 """Puts the user's fakes of external services, such as databases, behind the simulated network.
 
 Each service has its own event loop, so a request in transit is executed even if the calling process dies.
-Calls are recorded in the *story*, the step-by-step report of a run.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ class ServiceProxy:
     """A proxy for a fake service. Method calls go over the simulated network, and must be awaited."""
 
     def __init__(self, loop: ProgramLoop, path: str, fake: object) -> None:
-        """Wrap ``fake``. ``path`` is its dotted name in the story, such as ``db.users.insert``."""
+        """Wrap ``fake``. ``path`` is its dotted name in the run's timeline, such as ``db.users.insert``."""
         # Bypass ``__setattr__``, which forwards to the fake.
         vars(self).update(_service_loop=loop, _service_path=path, __wrapped__=fake)
 
@@ -136,7 +135,7 @@ async def _call_service(
         )
 
     async def execute() -> None:
-        """Run the method on the service's loop, add the call to the story, and respond."""
+        """Run the method on the service's loop, add the call to the timeline, and respond."""
         result = None
         error = None
         try:
@@ -182,7 +181,7 @@ async def _call_service(
 def _add_call_to_story(
     caller_loop: ProgramLoop, service_name: str, call_text: str, result: object, error: Exception | None
 ) -> None:
-    """Add an executed call to the story, as an event that involves both the caller and the service."""
+    """Record an executed call as an event that involves both the caller and the service."""
     if error:
         result_text = format_error_suffix(error)
     elif result is None:

@@ -1,11 +1,8 @@
 """Simulates list requests to nodes that don't yet know that the store has become sharded.
 
-A store becomes sharded when a second *group* (a cluster that serves some of the shards) is added to the
-original cluster, which is called the *home cluster*.
-
-One node in each group is partitioned while the second group is added and a shard moves to it. These lagging
-nodes then serve list requests while they catch up. The keys never change, so every successful list must
-contain all of them.
+A second Raft group joins the original (home) group and takes over a shard, while one node in each group is
+partitioned. These lagging nodes then serve list requests while they catch up. The keys never change, so every
+successful list must contain all of them.
 """
 
 from __future__ import annotations
@@ -61,7 +58,7 @@ class InitialShardingSimulation(ShardedSimulation):
         task.result()
 
     def _maybe_disrupt_move(self) -> None:
-        """Never disrupt a move: with one node partitioned, the home cluster can't afford to lose another."""
+        """Never disrupt a shard move: with one node partitioned, the home group can't lose another."""
 
     async def _run_lagging_node_scenario(self) -> None:
         random = self.world.random

@@ -1,17 +1,10 @@
-"""The clusters of a simulated sharded store.
+"""The Raft groups of a simulated sharded store.
 
-A *group* is a named part of the store that serves some of the shards. Restores create new clusters, so
-several clusters, each a ``SimGroup``, can have the same group name. For example:
+Each ``SimGroup`` is a complete Raft cluster that serves some of the shards. Its nodes serve the real REST
+API, and reach other groups through the real ``HttpGroupTransport``, over simulated sockets.
 
-- Cluster 2 starts as the group "g2". It is *live*, which means that clients use it.
-- An operator restores "g2" from a backup as cluster 4, which is now live. Cluster 2 may keep running.
-- An operator restores all groups as a separate store. Its "g2", cluster 6, is a *clone*, and is never live.
-
-A restored cluster is bootstrapped like any other, but its state machines start from the backup, converted as
-``raftkv restore`` would convert it. The files that a restore writes aren't simulated.
-
-Nodes serve the real REST API, and reach other groups through the real ``HttpGroupTransport``, over simulated
-sockets.
+Restoring a backup creates a new ``SimGroup`` with the same name and a new cluster id. The old one may keep
+running, so ``ClusterRegistry`` tracks which of them the clients use.
 """
 
 from __future__ import annotations
@@ -22,7 +15,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, fields, replace
 from hashlib import blake2b
 from random import Random
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 from unittest.mock import patch
 
 from raftkv.config import Config
@@ -67,17 +60,18 @@ _FAULT_KINDS = (
     "slow_disk",
     "snapshot",
 )
-_REQUEST_TIMEOUT_S = 2.0
+_ADMIN_REQUEST_TIMEOUT_S = 2.0
+# Arbitrary, because simulated sockets ignore ports.
+_CLIENT_PORT = 2
 
 # Per-node limit on connections to other groups, as with a low file descriptor limit.
 _MAX_CONNECTIONS = 64
 
-# Spacing between the initial revisions of restored clusters. No simulated cluster uses this many revisions.
+# Spacing between the initial revisions of restored groups. No simulated group uses this many revisions.
 _RESTORE_REVISION_GAP = 1_000_000
 
-# A *site* is a numbered set of host names: site 4 has "s4-1", "s4-2" and so on. Pass ``NEW_SITE`` instead of
-# a site's number to get an unused site.
-NEW_SITE = 0
+# As a ``site`` argument, this requests host names that no group has used yet.
+NEW_SITE: Final = None
 
 
 class GroupBackup(NamedTuple):
@@ -85,7 +79,7 @@ class GroupBackup(NamedTuple):
 
     chunks: Sequence[bytes]
 
-    # The ids of the backed-up cluster and of the clusters that it was restored from.
+    # The cluster ids of the backed-up group and of the groups that it was restored from.
     cluster_ids: tuple[str, ...]
 
 
@@ -93,7 +87,7 @@ class GroupBackup(NamedTuple):
 class GroupPlan(SimulationPlan):
     """A ``SimulationPlan`` whose cluster id and node names are unique within the run."""
 
-    # The clusters of a run are numbered from 1.
+    # The groups of a run are numbered from 1, in order of creation.
     cluster_number: int = 1
 
     @property
@@ -102,16 +96,16 @@ class GroupPlan(SimulationPlan):
 
     @property
     def server_names(self) -> tuple[NodeId, ...]:
-        """The names of all servers. For example, ``n23`` is the third node of the second cluster."""
+        """The names of all servers. For example, ``n23`` is the third server of the second group."""
         return tuple(
-            NodeId(f"n{self.cluster_number}{node}") for node in range(1, self.size + self.spare_count + 1)
+            NodeId(f"n{self.cluster_number}{number}") for number in range(1, self.size + self.spare_count + 1)
         )
 
 
-def _draw_group_plan(random: Random, cluster_number: int, backup: GroupBackup | None) -> GroupPlan:
-    """Draw a random plan for one cluster.
+def _draw_group_plan(random: Random, group_number: int, backup: GroupBackup | None) -> GroupPlan:
+    """Draw a random plan for one group.
 
-    The plan has no tight limits or disk corruption, because the single-cluster ``Simulation`` covers those.
+    The plan has no tight limits or disk corruption, because the unsharded ``Simulation`` covers those.
     """
     base_plan = draw_base_plan(random)
     faults_per_election_timeout = random.uniform(0.1, 1.5)
@@ -139,41 +133,36 @@ def _draw_group_plan(random: Random, cluster_number: int, backup: GroupBackup | 
     )
     if backup is not None:
         plan = replace(plan, bootstrap_window_ms=0.0, former_cluster_ids=backup.cluster_ids)
-    return GroupPlan(
-        **{field.name: getattr(plan, field.name) for field in fields(plan)}, cluster_number=cluster_number
-    )
+    inherited_fields = {field.name: getattr(plan, field.name) for field in fields(plan)}
+    return GroupPlan(**inherited_fields, cluster_number=group_number)
 
 
 class ReplicaAgreementChecker(ReferenceChecker):
     """Checks that replicas agree with each other, without using an independent model.
 
-    When the first node applies a *batch* (a log entry with commands), the checker applies it to its own state
-    machine. Every node must then produce the same results and state.
+    When the first node applies a batch of commands, the checker applies it to its own state machine. Every
+    node must then produce the same results and state.
     """
 
     def __init__(self, machine: KvMachine, on_change: Callable[[], None]) -> None:
         super().__init__()
-
-        # This machine has applied every batch that any node has applied.
         self.machine = machine
         self._on_change = on_change
-
-        # The result of each batch, in log order.
+        # In log order.
         self._batch_results: list[ApplyResult | None] = []
-
-        # Item n summarizes the state after n batches.
-        self._state_summaries: list[tuple[Any, ...]] = [self._summarize_state(self.machine)]
-        # Batch count -> digest of the first snapshot seen at that count.
+        # Both are indexed by the number of applied batches.
+        self._state_summaries = [self._summarize_state(machine)]
         self._snapshot_digests: dict[int, bytes] = {}
 
-    def _summarize_state(self, machine: KvMachine) -> tuple[Any, ...]:
+    def _summarize_state(self, machine: KvMachine) -> tuple[int, int, int]:
         return machine.store.revision, machine.checksum, machine.time_ms
 
     def check_batch_results(
         self, position: int, time_ms: int, data: bytes, applied: ApplyResult | None
     ) -> None:
         """Check a node's result, ``applied``, for the batch at ``position`` (counted from 0)."""
-        if position == len(self._batch_results):
+        is_first_to_apply = position == len(self._batch_results)
+        if is_first_to_apply:
             self._batch_results.append(self.machine.apply(time_ms, data))
             self._state_summaries.append(self._summarize_state(self.machine))
             self._on_change()
@@ -198,38 +187,39 @@ class ReplicaAgreementChecker(ReferenceChecker):
 
 
 class SimGroup(Simulation):
-    """A simulated cluster that acts as the group ``name``."""
+    """One Raft group of the sharded store, either new or restored from a backup.
+
+    A restored group is bootstrapped like any other, but its state machines start from the backup, converted
+    as by ``raftkv restore``. The files that a restore writes aren't simulated.
+    """
 
     # The root tokens that the nodes accept. If empty, the store requires no authentication.
     root_tokens: Sequence[str] = ()
 
-    def __init__(self, clusters: ClusterRegistry, name: str, backup: GroupBackup | None = None) -> None:
-        cluster_number = len(clusters.all_groups) + 1
+    def __init__(self, registry: ClusterRegistry, name: str, backup: GroupBackup | None = None) -> None:
+        group_number = len(registry.all_groups) + 1
         self.name = name
-
-        # Set by ``ClusterRegistry.assign_addresses``.
-        self.site = NEW_SITE
-        self._sockets = clusters.sockets
-        self._backup_chunks = (
-            []
-            if backup is None
-            else list(convert_for_new_cluster(backup.chunks, cluster_number * _RESTORE_REVISION_GAP))
-        )
-        # The reference state machine. It belongs to no node, and is as up to date as the most advanced one.
+        # The number in the nodes' host names. Set by ``ClusterRegistry.assign_addresses``.
+        self.site = 0
+        self._sockets = registry.sockets
+        self._backup_chunks: list[bytes] = []
+        if backup is not None:
+            min_revision = group_number * _RESTORE_REVISION_GAP
+            self._backup_chunks = list(convert_for_new_cluster(backup.chunks, min_revision))
         self.reference_machine = self.make_reference_machine()
         self.prepare_state_machine(self.reference_machine)
         self._shard_locator = ShardLocator(self.reference_machine)
         super().__init__(
-            clusters.seed,
-            clusters.selected_faults,
-            clusters.consensus,
-            world=clusters.world,
-            plan=clusters.draw_plan(clusters.world.random, cluster_number, backup),
-            reference=ReplicaAgreementChecker(self.reference_machine, clusters.on_change),
+            registry.seed,
+            registry.selected_faults,
+            registry.consensus,
+            world=registry.world,
+            plan=registry.draw_plan(registry.world.random, group_number, backup),
+            reference=ReplicaAgreementChecker(self.reference_machine, registry.on_change),
         )
 
     def make_reference_machine(self) -> KvMachine:
-        """Create the reference state machine, which applies each batch as soon as the first node does."""
+        """Create the checker's state machine, which is always as up to date as the most advanced node."""
         return KvMachine()
 
     @property
@@ -238,28 +228,26 @@ class SimGroup(Simulation):
 
     @property
     def cluster_id(self) -> str:
-        """The cluster's id, or "" until the cluster is bootstrapped."""
+        """The group's cluster id, or "" until the group is bootstrapped."""
         # Servers that don't know the id yet have "", so ``max`` finds the id if any server knows it.
         return max(server.expected_disk.cluster_id for server in self.servers.values())
 
     @property
     def is_in_sharded_store(self) -> bool:
-        """Whether this cluster is part of a sharded store, according to its own state machine."""
+        """Whether this group is part of a sharded store, according to its own state machine."""
         return self.reference_machine.shards is not None and self.reference_machine.shards.is_member
 
     @property
     def served_shard_flags(self) -> bytes:
         """One byte per shard: 1 if this group serves the shard, otherwise 0."""
-        return (
-            bytes(SHARDS)
-            if self.reference_machine.shards is None
-            else self.reference_machine.shards.served_shard_flags
-        )
+        shards = self.reference_machine.shards
+        return bytes(SHARDS) if shards is None else shards.served_shard_flags
 
     @property
     def urls(self) -> list[str]:
-        """The nodes' client URLs. The port is arbitrary, because simulated sockets ignore it."""
-        return [f"http://{self.client_host(name)}:2" for name in self.servers]
+        return [f"http://{self.client_host(name)}:{_CLIENT_PORT}" for name in self.servers]
+
+    # -- overrides of ``Simulation``, for setting up each node ---------------------------------------------
 
     def client_host(self, name: NodeId) -> str:
         """Return a node's host name, such as ``s4-2`` for the second node at site 4."""
@@ -286,10 +274,11 @@ class SimGroup(Simulation):
             get_tls_context=None, get_root_tokens=lambda: self.root_tokens, max_connections=_MAX_CONNECTIONS
         )
 
+    # -- operator actions ----------------------------------------------------------------------------------
+
     def take_backup(self) -> GroupBackup:
-        return GroupBackup(
-            list(self.reference_machine.export()), (self.cluster_id, *self.plan.former_cluster_ids)
-        )
+        cluster_ids = (self.cluster_id, *self.plan.former_cluster_ids)
+        return GroupBackup(list(self.reference_machine.export()), cluster_ids)
 
     def start(self) -> None:
         self.world.trace(f"{self.name} at {self.urls[0]}: {self.plan}")
@@ -310,7 +299,7 @@ class SimGroup(Simulation):
         server = self.world.random.choice(servers)
         assert server.node is not None
         admin = server.node.database.shard_admin
-        deadline = server.loop.time() + _REQUEST_TIMEOUT_S
+        deadline = server.loop.time() + _ADMIN_REQUEST_TIMEOUT_S
         self.world.trace(f"{server.name} is asked to {description}")
 
         async def request() -> None:
@@ -323,11 +312,7 @@ class SimGroup(Simulation):
 
 
 class ClusterRegistry:
-    """All clusters of a run, and the world and sockets that they share.
-
-    ``live_groups`` maps group names to the clusters that clients use. ``running_groups`` also includes clones
-    and replaced clusters that are still running, and ``all_groups`` even includes destroyed clusters.
-    """
+    """Creates and tracks the groups of a run, and owns the simulated world and sockets that they share."""
 
     def __init__(
         self, seed: int, selected_faults: frozenset[int] | None, consensus: str, on_change: Callable[[], None]
@@ -335,7 +320,7 @@ class ClusterRegistry:
         """Create an empty registry.
 
         ``selected_faults`` holds the numbers of the scheduled faults to inject, or is None for all.
-        ``on_change`` is called after every state machine change.
+        ``consensus`` is "raft", "paxos" or "mixed". ``on_change`` is called after every state machine change.
         """
         self.seed = seed
         self.selected_faults = selected_faults
@@ -346,8 +331,11 @@ class ClusterRegistry:
 
         # Clients and operators run on this loop.
         self.loop = NetworkLoop(self.sockets, "client")  # type: ignore[abstract]
+        # Includes destroyed groups.
         self.all_groups: list[SimGroup] = []
+        # Includes groups that a restore has replaced, and those restored as a separate store (clones).
         self.running_groups: list[SimGroup] = []
+        # The groups that clients use, by name.
         self.live_groups: dict[str, SimGroup] = {}
         self._last_site = 0
 
@@ -378,8 +366,10 @@ class ClusterRegistry:
         ):
             yield
 
-    def add_group(self, name: str, backup: GroupBackup | None = None, site: int = NEW_SITE) -> SimGroup:
-        """Create and register a cluster without starting it."""
+    def add_group(
+        self, name: str, backup: GroupBackup | None = None, site: int | None = NEW_SITE
+    ) -> SimGroup:
+        """Create and register a group without starting it."""
         group = self.make_group(name, backup)
         self.all_groups.append(group)
         self.running_groups.append(group)
@@ -391,13 +381,13 @@ class ClusterRegistry:
         return SimGroup(self, name, backup)
 
     def draw_plan(self, random: Random, number: int, backup: GroupBackup | None) -> GroupPlan:
-        """Draw the plan for the cluster with this ``number``. Subclasses can override this."""
+        """Draw the plan for the group with this ``number``. Subclasses can override this."""
         return _draw_group_plan(random, number, backup)
 
-    def assign_addresses(self, group: SimGroup, site: int = NEW_SITE) -> None:
-        """Give the group the addresses of ``site``. Its nodes listen on them from their next start."""
+    def assign_addresses(self, group: SimGroup, site: int | None = NEW_SITE) -> None:
+        """Give the group's nodes the host names ``s<site>-1``, ``s<site>-2``, ... from their next start."""
         self._last_site += 1
-        group.site = self._last_site if site == NEW_SITE else site
+        group.site = self._last_site if site is None else site
 
     def destroy_group(self, group: SimGroup) -> None:
         self.running_groups.remove(group)

@@ -1,8 +1,7 @@
-"""Simulated operators who restore groups, clone the sharded store, and relocate groups to new addresses.
+"""Simulated operators who restore Raft groups from backups, clone the sharded store, and relocate groups.
 
-A group is a cluster that serves some of the shards. A restored group is a new cluster. It becomes part of a
-store only when an operator confirms the restore at the first group, the home cluster. The live store is the
-one that the clients use, as opposed to its clone.
+A restored group serves nothing until an operator confirms the restore at the home cluster, the group that
+holds the shard table.
 
 The operators are as careless as the commands allow: each group's backup is from a different point in time,
 replaced clusters keep running, and an attempt to confirm a restore may omit some of the groups.
@@ -11,6 +10,7 @@ replaced clusters keep running, and an attempt to confirm a restore may omit som
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from enum import Enum
 from functools import partial
 
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
@@ -22,7 +22,7 @@ _ACTION_COUNT_CHOICES = (0, 0, 0, 1, 2, 3)
 # Actions start only after this fraction of the run.
 _WARM_UP_FRACTION = 0.4
 
-_NO_SHARDS = bytes(SHARDS)
+_ALL_SHARD_FLAGS_CLEAR = bytes(SHARDS)
 
 _CONFIRM_RETRY_INTERVAL_MS = 500.0
 
@@ -35,6 +35,12 @@ _CLONE_COMMAND_INTERVAL_MS = 150.0
 
 # Probability that an operator remembers to list a group's addresses in a confirmation.
 _LIST_GROUP_PROBABILITY = 0.7
+
+
+class _Placement(Enum):
+    SAME_ADDRESSES = "in place"
+    NEW_ADDRESSES = "elsewhere"
+    NEW_ADDRESSES_OLD_STILL_RUNNING = "beside the old one"
 
 
 class RestoreWorkload:
@@ -51,7 +57,7 @@ class RestoreWorkload:
         self._on_writes_lost = on_writes_lost
         self._backups: dict[str, GroupBackup] = {}
 
-        # Restored groups of the live store that aren't serving yet.
+        # Restored groups that aren't serving yet, excluding clones.
         self.unconfirmed_groups: list[SimGroup] = []
         self.cloned_groups: dict[str, SimGroup] = {}
         # Set by the simulation when the faults end. No further actions or backups start after that.
@@ -68,20 +74,18 @@ class RestoreWorkload:
         ]
         action_count = random.choice(_ACTION_COUNT_CHOICES)
         for action in random.sample(actions, action_count):
-            start_ms = random.uniform(_WARM_UP_FRACTION, 1) * duration_ms
-            self._world.call_at(start_ms, partial(self._call_unless_stopped, action))
+            start_at_ms = random.uniform(_WARM_UP_FRACTION, 1) * duration_ms
+            self._world.call_at(start_at_ms, partial(self._call_unless_stopped, action))
         self._on_backup_timer()
 
     def on_state_change(self) -> None:
         """Detect restored groups that have started serving. Called after every state machine change."""
         for group in [group for group in self.unconfirmed_groups if group.is_in_sharded_store]:
             self.unconfirmed_groups.remove(group)
-            # Probes count the rare situations that a run has covered.
             self._world.probes["group replaced"] += 1
             self._on_writes_lost(group.served_shard_flags)
 
     def _record_event(self, description: str) -> None:
-        """Add an event that concerns no particular node to the run's trace and story."""
         self._world.record_story_event("", description)
 
     def _call_unless_stopped(self, action: Callable[[], None]) -> None:
@@ -107,69 +111,64 @@ class RestoreWorkload:
         Does nothing while an earlier restore is unconfirmed, or before the store has a second group.
         """
         random = self._world.random
-        clusters = self._clusters
-        table = clusters.live_groups[HOME_GROUP_NAME].shard_table
-        registered_groups = {} if table is None else table.groups
-        restorable_names = [
-            name
-            for name in self._backups
-            if name in registered_groups and clusters.live_groups[name].is_in_sharded_store
-        ]
-        has_second_group = any(
-            clusters.live_groups[name].is_in_sharded_store
-            for name in registered_groups
-            if name != HOME_GROUP_NAME
-        )
-        if self.unconfirmed_groups or not restorable_names or not has_second_group:
+        live_groups = self._clusters.live_groups
+        table = live_groups[HOME_GROUP_NAME].shard_table
+        if table is None or self.unconfirmed_groups:
+            return
+        serving_names = [name for name in table.groups if live_groups[name].is_in_sharded_store]
+        restorable_names = [name for name in self._backups if name in serving_names]
+        has_second_group = any(name != HOME_GROUP_NAME for name in serving_names)
+        if not restorable_names or not has_second_group:
             return
         for name in random.sample(restorable_names, random.randint(1, len(restorable_names))):
-            old_group = clusters.live_groups[name]
-            placement = random.choice(("in place", "elsewhere", "beside the old one"))
-            self._record_event(f"{name} is restored {placement}")
-            self._on_writes_lost(
-                old_group.served_shard_flags if old_group.is_in_sharded_store else _NO_SHARDS
-            )
-            if placement != "beside the old one":
-                clusters.destroy_group(old_group)
-            # The site determines the nodes' host names.
-            site = old_group.site if placement == "in place" else NEW_SITE
-            new_group = clusters.add_group(name, self._backups[name], site)
-            clusters.live_groups[name] = new_group
-            self.unconfirmed_groups.append(new_group)
-            new_group.start()
+            self._restore_group(name, random.choice(list(_Placement)))
         self._confirm_restore_until_serving()
+
+    def _restore_group(self, name: str, placement: _Placement) -> None:
+        old_group = self._clusters.live_groups[name]
+        self._record_event(f"{name} is restored {placement.value}")
+        self._on_writes_lost(
+            old_group.served_shard_flags if old_group.is_in_sharded_store else _ALL_SHARD_FLAGS_CLEAR
+        )
+        if placement is not _Placement.NEW_ADDRESSES_OLD_STILL_RUNNING:
+            self._clusters.destroy_group(old_group)
+        site = old_group.site if placement is _Placement.SAME_ADDRESSES else NEW_SITE
+        new_group = self._clusters.add_group(name, self._backups[name], site)
+        self._clusters.live_groups[name] = new_group
+        self.unconfirmed_groups.append(new_group)
+        new_group.start()
 
     def _confirm_restore_until_serving(self) -> None:
         """Ask the home cluster to confirm the restore, and repeat until all restored groups are serving."""
-        if self.unconfirmed_groups:
-            live_groups = self._clusters.live_groups
-            random = self._world.random
-            groups_with_shard_state = [
-                group for group in live_groups.values() if group.reference_machine.shards is not None
-            ]
-            listed_groups = [
-                group
-                for group in groups_with_shard_state
-                if group in self.unconfirmed_groups or random.random() < _LIST_GROUP_PROBABILITY
-            ]
-            _send_restore_confirmation(
-                live_groups[HOME_GROUP_NAME], {group.name: group for group in listed_groups}, replace=True
-            )
-            self._world.call_later(_CONFIRM_RETRY_INTERVAL_MS, self._confirm_restore_until_serving)
+        if not self.unconfirmed_groups:
+            return
+        live_groups = self._clusters.live_groups
+        sharded_groups = [
+            group for group in live_groups.values() if group.reference_machine.shards is not None
+        ]
+        listed_groups = {
+            group.name: group
+            for group in sharded_groups
+            if group in self.unconfirmed_groups or self._world.random.random() < _LIST_GROUP_PROBABILITY
+        }
+        _send_restore_confirmation(live_groups[HOME_GROUP_NAME], listed_groups, replace=True)
+        self._world.call_later(_CONFIRM_RETRY_INTERVAL_MS, self._confirm_restore_until_serving)
 
     def _maybe_clone_store(self) -> None:
         """Restore all groups as a separate clone of the store, as in a disaster recovery drill."""
         live_groups = self._clusters.live_groups
-        if live_groups[HOME_GROUP_NAME].is_in_sharded_store:
-            self._record_event("a copy is restored")
-            for name, group in live_groups.items():
-                if group.is_in_sharded_store:
-                    self.cloned_groups[name] = self._clusters.add_group(name, group.take_backup())
-                    self.cloned_groups[name].start()
-            for number in range(1, _CLONE_COMMAND_COUNT + 1):
-                self._world.call_later(number * _CLONE_COMMAND_INTERVAL_MS, self._confirm_or_rebalance_clone)
+        if not live_groups[HOME_GROUP_NAME].is_in_sharded_store:
+            return
+        self._record_event("a copy is restored")
+        for name, group in live_groups.items():
+            if group.is_in_sharded_store:
+                self.cloned_groups[name] = self._clusters.add_group(name, group.take_backup())
+                self.cloned_groups[name].start()
+        for number in range(1, _CLONE_COMMAND_COUNT + 1):
+            self._world.call_later(number * _CLONE_COMMAND_INTERVAL_MS, self._confirm_or_rebalance_clone)
 
     def _confirm_or_rebalance_clone(self) -> None:
+        """Confirm the clone's restore, or rebalance its shards if it is already serving."""
         random = self._world.random
         home = self.cloned_groups[HOME_GROUP_NAME]
         if home.is_in_sharded_store:
@@ -185,10 +184,10 @@ class RestoreWorkload:
 
     def _maybe_relocate_group(self) -> None:
         """Restart all nodes of a random group at new addresses."""
-        store_groups = [group for group in self._clusters.live_groups.values() if group.is_in_sharded_store]
-        if self.unconfirmed_groups or not store_groups:
+        serving_groups = [group for group in self._clusters.live_groups.values() if group.is_in_sharded_store]
+        if self.unconfirmed_groups or not serving_groups:
             return
-        group = self._world.random.choice(store_groups)
+        group = self._world.random.choice(serving_groups)
         self._record_event(f"{group.name} gets new addresses")
         self._world.probes["group at new addresses"] += 1
         for server in group.servers.values():

@@ -1,6 +1,6 @@
-"""A simulated client that checks the guarantee of ``?replicated=all``.
+"""A simulated client that checks ``?replicated=all``, which waits until all members have applied a write.
 
-Once all members have confirmed that they applied an entry, no node may serve a stale read without that entry.
+Once they have all confirmed an entry, every node's reads must include it, even reads that allow staleness.
 The exceptions are a removed node that hasn't learned of its removal, and a node whose disk was replaced.
 """
 
@@ -46,15 +46,16 @@ class ReplicationConfirmationWorkload:
         assert server.node is not None
         deadline = (server.clock_ms + self._context.plan.request_timeout_ms) / 1000
         response = server.node.service.wait_for_members_to_apply(deadline)
-        response.add_done_callback(partial(self._on_response, server.node.replica.last_applied))
+        awaited_index = server.node.replica.last_applied
+        response.add_done_callback(partial(self._on_response, awaited_index))
 
-    def _on_response(self, index: int, response: asyncio.Future[list[NodeId]]) -> None:
+    def _on_response(self, awaited_index: int, response: asyncio.Future[list[NodeId]]) -> None:
         unconfirmed_members = response.result()
         if unconfirmed_members:
             self._world.probes["entry not confirmed by all"] += 1
             return
         self._world.probes["entry confirmed by all"] += 1
-        self._confirmed_index = max(self._confirmed_index, index)
+        self._confirmed_index = max(self._confirmed_index, awaited_index)
         self._check_confirmed_entry_applied()
 
     def _check_confirmed_entry_applied(self) -> None:
@@ -65,9 +66,9 @@ class ReplicationConfirmationWorkload:
             # A node whose disk was replaced is no longer the member that confirmed the entry.
             if replica is None or server.has_replaced_disk or replica.last_applied >= index:
                 continue
-            # Both times are -inf until the node first catches up after startup.
-            serves_stale_reads = max(replica.up_to_date_at_ms, replica.proven_up_to_date_at_ms) > -inf
-            if serves_stale_reads and not self._has_unapplied_removal(name, replica.last_applied):
+            # A node rejects stale reads until it has caught up.
+            has_caught_up = replica.up_to_date_at_ms != -inf or replica.proven_up_to_date_at_ms != -inf
+            if has_caught_up and not self._has_unapplied_removal(name, replica.last_applied):
                 raise InvariantViolation(f"all members confirmed entry {index}, but {name} reads without it")
 
     def _has_unapplied_removal(self, name: NodeId, applied_index: int) -> bool:

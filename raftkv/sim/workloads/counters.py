@@ -197,7 +197,7 @@ class CounterWorkload:
         async def execute() -> None:
             try:
                 if request.is_increment:
-                    command = Txn([], [Increment(request.counter.key, 1)], [])
+                    command = Txn(compares=[], then=[Increment(request.counter.key, 1)], otherwise=[])
                     txn_result = await database.execute(
                         command, deadline=deadline, adds_bytes=10, idempotency_key=request.idempotency_key
                     )

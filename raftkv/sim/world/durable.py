@@ -2,16 +2,6 @@
 
 The safety checks compare this model with what a node promises to its peers, and with what it recovers at
 startup. The methods that record an event raise ``InvariantViolation`` if that event is unsafe.
-
-Entries can disappear from a disk in four ways:
-
-- *Compaction* removes entries that snapshots cover. With snapshots at 100 and 200, only the entries up to 100
-  may go, because recovery falls back to the older snapshot if the newer one is corrupt.
-- A node *installs* another node's snapshot, say at 500, and its log *restarts* at 501. The write that does
-  this has the ``boundary`` 500. The older snapshots are now useless, because a gap separates them from the
-  log.
-- A node that is out of disk space *discards* its log, although no local snapshot covers it.
-- Entries are *lost* when the disk is replaced, or when a *repair* at startup removes corrupt data.
 """
 
 from __future__ import annotations
@@ -36,13 +26,12 @@ from raftkv.storage.snapshot_files import QUARANTINE_SUFFIX
 
 # A node keeps its newest snapshot, and the previous one as a fallback.
 _RETAINED_SNAPSHOT_COUNT = 2
-# Term 0 and index 0.
-_EMPTY_LOG_END = NOTHING_LOST
+_EMPTY_LOG_END = LogEnd(Term(0), Index(0))
 
 
 @dataclass(slots=True)
 class ExpectedDiskState:
-    """The expected durable state of one server's disk."""
+    """The expected durable state of one node's disk."""
 
     # The entries that any node has committed, from index 1. All disks share this list.
     committed_entries: list[Entry]
@@ -57,7 +46,7 @@ class ExpectedDiskState:
     # Empty until a node has started from this disk.
     directory_id: str = ""
 
-    # These may or may not survive a crash.
+    # Writes that aren't durable yet, and may or may not survive a crash.
     in_flight_writes: list[StorageWrite] = field(default_factory=list)
 
     # -- snapshots and compaction --------------------------------------------------------------------------
@@ -68,26 +57,26 @@ class ExpectedDiskState:
     newest_snapshot_index: Index = Index(0)
     # Whether the node has installed a snapshot from another node.
     has_installed_snapshot: bool = False
-    # The log last restarted after this index, because of an installed snapshot or a discard. Recovery can't
-    # use a snapshot with a lower index.
+    # Recovery can't use a snapshot below this index. For example, after installing a snapshot at 500, the log
+    # continues at 501, so a gap separates it from older snapshots. Discarding the log has the same effect.
     log_restart_index: Index = Index(0)
     # Log segments up to this index may be gone, because they were compacted or discarded.
     removed_through_index: Index = Index(0)
 
     # -- running out of disk space -------------------------------------------------------------------------
 
-    # The log and snapshots up to this index were discarded to free space.
+    # The log and snapshots up to this index were discarded to free space, with no snapshot to replace them.
     discarded_through_index: Index = Index(0)
-    # True from then until a new snapshot covers the discarded entries, or a startup repairs the gap.
+    # True from a discard until a new snapshot covers the discarded entries, or a startup succeeds.
     has_discard_gap: bool = False
 
     # -- disk replacement and corruption -------------------------------------------------------------------
 
-    # Whether the disk was replaced, which some nodes may not know.
+    # Whether the disk was replaced. Other nodes may not have noticed.
     is_replaced: bool = False
-    # Entries that are gone but still count as durable (see ``record_disk_replacement``).
+    # Entries lost to a disk replacement or corruption repair, which still count towards a majority.
     lost_entries: list[Entry] = field(default_factory=list)
-    # True from a startup that has to repair corruption until a startup succeeds.
+    # Set when a startup has to remove corrupt data, and cleared when a startup succeeds.
     needs_startup_repair: bool = False
     # Where the log ended before the last repair, as far as the node knows.
     log_end_before_repair: LogEnd = NOTHING_LOST
@@ -143,10 +132,8 @@ class ExpectedDiskState:
         """Whether no node has started from the disk yet."""
         return not self.incarnation
 
-    def has_entry(self, position: SnapshotMeta | Entry) -> bool:
-        index = position.index
-        term = position.term
-        return len(self.entries) >= index and self.entries[index - 1].term == term
+    def has_entry(self, entry: SnapshotMeta | Entry) -> bool:
+        return len(self.entries) >= entry.index and self.entries[entry.index - 1].term == entry.term
 
     def get_log_for_majority_check(self, last_committed: Entry) -> Sequence[Entry]:
         """Return the log that counts for this disk when checking that a majority has all commits."""
@@ -162,11 +149,11 @@ class ExpectedDiskState:
         for write in writes:
             self.hard_state = write.hard_state or self.hard_state
 
-            # A boundary marks an installed snapshot. The existing log survives if it contains that entry.
-            if write.boundary is not None:
-                if not self.has_entry(write.boundary):
-                    self.entries = self.committed_entries[: write.boundary.index]
-                self.log_restart_index = max(self.log_restart_index, write.boundary.index)
+            if (installed_snapshot := write.boundary) is not None:
+                # The existing log survives if it contains the snapshot's last entry.
+                if not self.has_entry(installed_snapshot):
+                    self.entries = self.committed_entries[: installed_snapshot.index]
+                self.log_restart_index = max(self.log_restart_index, installed_snapshot.index)
                 self.has_installed_snapshot = True
             if write.entries and self.has_discard_gap:
                 raise InvariantViolation("durability: entries are written after a log that was discarded")
@@ -205,7 +192,7 @@ class ExpectedDiskState:
             self.has_discard_gap = False
 
     def is_backed_by_snapshot(self, write: StorageWrite) -> bool:
-        """Return whether a durable snapshot covers the write's boundary, or the write has no boundary."""
+        """Return whether the snapshot that ``write`` installs, if any, is covered by a durable snapshot."""
         return write.boundary is None or write.boundary.index <= self.newest_snapshot_index
 
     def record_remaining_snapshots(
@@ -230,13 +217,15 @@ class ExpectedDiskState:
     def record_log_compaction(self, index: Index, *, queued_writes: Sequence[StorageWrite] = ()) -> None:
         """Record that the entries up to and including ``index`` are removed. Recovery must not need them.
 
-        ``queued_writes`` aren't durable yet, but one of them may be about to restart the log after ``index``.
+        With snapshots at 100 and 200, only the entries up to 100 may go, because recovery falls back to the
+        older snapshot if the newer one is corrupt. The exception is if one of the ``queued_writes`` is about
+        to install a snapshot at ``index``.
         """
-        is_log_restarting = any(
+        is_installing_snapshot = any(
             write.boundary and write.boundary.index == index and self.is_backed_by_snapshot(write)
             for write in queued_writes
         )
-        if is_log_restarting:
+        if is_installing_snapshot:
             self.log_restart_index = max(self.log_restart_index, index)
         recovery_start_index = self._oldest_usable_snapshot_index
         if index > max(recovery_start_index, self.discarded_through_index):
@@ -270,8 +259,8 @@ class ExpectedDiskState:
 
     def is_recoverable(self, file_names: Sequence[str], corrupt_files: Sequence[str]) -> bool:
         """Return whether the files that aren't corrupt suffice for a startup without a repair."""
-        pending_boundaries = [write.boundary.index for write in self.in_flight_writes if write.boundary]
-        min_snapshot_index = max([self.log_restart_index, *pending_boundaries])
+        installing_indexes = [write.boundary.index for write in self.in_flight_writes if write.boundary]
+        min_snapshot_index = max([self.log_restart_index, *installing_indexes])
         intact_snapshot_indexes = [
             parse_snapshot_index(name)
             for name in _select_snapshot_files(file_names)
@@ -285,7 +274,7 @@ class ExpectedDiskState:
     def record_interrupted_startup(self, file_names: Sequence[str], corrupt_files: Sequence[str]) -> None:
         """Record the possible effects of an interrupted startup.
 
-        It may have quarantined corrupt snapshots, and restarted the log after the newest snapshot.
+        It may have quarantined corrupt snapshots, and dropped the log up to the newest snapshot.
         """
         self.snapshot_names.difference_update(corrupt_files)
         snapshot_indexes = [parse_snapshot_index(name) for name in _select_snapshot_files(file_names)]
@@ -326,6 +315,6 @@ def _select_snapshot_files(file_names: Iterable[str]) -> list[str]:
     return [name for name in file_names if name.endswith(".snap")]
 
 
-def parse_snapshot_index(filename: str) -> Index:
+def parse_snapshot_index(file_name: str) -> Index:
     """Return the log index in a file name of the form ``snapshot-INDEX-TERM.snap``."""
-    return Index(int(filename.split("-")[1]))
+    return Index(int(file_name.split("-")[1]))

@@ -1,17 +1,11 @@
-"""Simulated TCP connections, which carry all HTTP traffic from clients and between groups.
+"""Simulated TCP connections, which carry all HTTP traffic from clients and between Raft groups.
 
 A connection consists of two ``_SimSocket`` ends, and a ``_OneWayPipe`` in each direction. Written data moves
 from the sender's buffer through the pipe, which delays it, to the receiver's buffer and then to its protocol.
-Each simulated process has its own event loop, whose ``name`` serves as its host name.
+Each simulated process has its own event loop, whose ``name`` serves as its host name. When a process dies,
+its peers see their connections close.
 
-- Data arrives in order. While a host is partitioned, its data is held back, as if TCP were retransmitting it.
-- When a process dies, its peers see their connections close.
-- At most ``SocketNetwork.window_bytes`` can be sent but unread. With a window of 100 bytes, a write of 150
-  sends 100, and the other 50 follow once the peer has read those.
-- A proxy (``ProxyConfig``) and a TCP load balancer may sit between the processes and the nodes.
-- A *foreign* server, which is an HTTP server other than raftkv, may take over a node's address.
-- With ``SocketFaultRates``, data may also be delayed, lost, or delivered after the sender's connection has
-  broken.
+``SocketNetwork`` adds partitions, random faults, a proxy and a TCP load balancer.
 """
 
 from __future__ import annotations
@@ -85,7 +79,7 @@ class SocketNetwork:
 
     def __init__(self, world: SimWorld) -> None:
         self.world = world
-        # Combined kernel buffer size of both ends, per direction. Applies to new connections.
+        # The limit on sent but unread data per direction (both kernel buffers). Applies to new connections.
         self.window_bytes = sys.maxsize
 
         # Host -> (event loop, protocol factory).
@@ -96,7 +90,7 @@ class SocketNetwork:
         # The dict serves as an ordered set, which keeps iteration deterministic.
         self.open_sockets: dict[_SimSocket, None] = {}
 
-        # Pipes whose data is held back until a partition heals. The dict serves as an ordered set.
+        # Ordered set of the pipes that hold data until a partition heals, as if TCP were retransmitting.
         self.blocked_pipes: dict[_OneWayPipe, None] = {}
 
         # None if there is no proxy. A change only applies to new connections.
@@ -175,8 +169,8 @@ class SocketNetwork:
         self, loop: VirtualLoop, host: str, protocol: asyncio.Protocol
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
         """Connect to ``host`` like ``loop.create_connection``, or raise ``ConnectionRefusedError``."""
-        is_balanced = loop.name in self._balanced_clients
-        if is_balanced:
+        uses_load_balancer = loop.name in self._balanced_clients
+        if uses_load_balancer:
             host = self._pick_backend()
         to_server = _OneWayPipe(self, loop.name, host)
         to_client = _OneWayPipe(self, host, loop.name)
@@ -201,12 +195,12 @@ class SocketNetwork:
             elif proxy is not None and proxy.idle_action == "answers":
                 response = _build_error_response("502 Bad Gateway")
                 to_client.send(partial(client_socket.feed_data_and_eof, response))
-            elif is_balanced:
+            elif uses_load_balancer:
                 to_client.send(client_socket.feed_eof)
             else:
                 error = ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
-            # Complete ``accepted`` on the client's loop, with ``error`` if the connection was refused.
-            to_client.send(partial(loop.post_external_callback, resolve_future, accepted, None, error))
+            finish_connect = partial(loop.post_external_callback, resolve_future, accepted, None, error)
+            to_client.send(finish_connect)
 
         to_server.send(accept_or_refuse)
         client_socket.may_upgrade = proxy is None or proxy.passes_upgrade
