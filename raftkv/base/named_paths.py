@@ -21,15 +21,15 @@ NAME_PARAM = "name"
 _KV_PREFIX = "/v1/kv/"
 _PLACEHOLDER = "-"
 
-# In a proxy-safe segment, proxies at most decode ":" and "@", which is harmless. The segment must not end
-# with a dot, because some proxies strip it.
 _UNRESERVED_CHARS = "[A-Za-z0-9_.~-]*"
-_SEGMENT = rf"{_UNRESERVED_CHARS}(?:%(?:3A|40){_UNRESERVED_CHARS})*(?<=[^./])"
-_PROXY_SAFE_SEGMENT = re.compile(_SEGMENT)
+_ESCAPED_COLON_OR_AT = "%(?:3A|40)"  # Harmless if a proxy decodes it.
+_NOT_AFTER_DOT_OR_SLASH = "(?<=[^./])"  # Proxies may drop a trailing dot or an empty segment.
+_SAFE_SEGMENT = f"{_UNRESERVED_CHARS}(?:{_ESCAPED_COLON_OR_AT}{_UNRESERVED_CHARS})*{_NOT_AFTER_DOT_OR_SLASH}"
+_END_OF_PATH = r"(?:\?|\Z)"
+_OUTSIDE_API = f"(?!{API_PREFIX})"
 
-# Matches a path, with or without a query, that doesn't need the named form: either all its segments are
-# proxy-safe, or it is outside ``API_PREFIX``.
-is_proxy_safe = re.compile(rf"(?:/{_SEGMENT})+(?:\?|\Z)|(?!{API_PREFIX})").match
+_is_safe_segment = re.compile(_SAFE_SEGMENT).fullmatch
+is_proxy_safe = re.compile(f"(?:/{_SAFE_SEGMENT})+{_END_OF_PATH}|{_OUTSIDE_API}").match
 
 
 def _split_path(path: str) -> list[str]:
@@ -39,13 +39,13 @@ def _split_path(path: str) -> list[str]:
     return path.removeprefix(API_PREFIX).split("/")
 
 
-def move_names_to_query(target: str) -> str:
-    """Return the named form of ``target``: a path that isn't proxy-safe, optionally followed by a query."""
-    path, _, query = target.partition("?")
+def move_names_to_query(path_and_query: str) -> str:
+    """Convert a path that isn't proxy-safe to a named path, keeping any query parameters."""
+    path, _, query = path_and_query.partition("?")
     segments = []
     parameters = []
     for segment in _split_path(path):
-        if segment != _PLACEHOLDER and _PROXY_SAFE_SEGMENT.fullmatch(segment):
+        if segment != _PLACEHOLDER and _is_safe_segment(segment):
             segments.append(segment)
         else:
             segments.append(_PLACEHOLDER)
@@ -59,21 +59,21 @@ def resolve_named_path(path: str, query: str) -> str | None:
     """Convert a named path to a regular path. Return None unless ``query`` has one name per ``-``."""
     segments = path.removeprefix(NAMED_PREFIX).split("/")
     placeholder_indexes = [index for index, segment in enumerate(segments) if segment == _PLACEHOLDER]
-    names = [part.partition("=")[2] for part in query.split("&") if _is_name_param(part)]
+    names = [param.partition("=")[2] for param in query.split("&") if _is_name_param(param)]
     if not names or len(names) != len(placeholder_indexes):
         return None
 
-    # Invalid escapes are preserved, so that the node rejects them as it would in a regular path.
-    is_key = segments[0] == "kv"
+    allows_slashes = segments[0] == "kv"
     for index, name in zip(placeholder_indexes, names, strict=True):
+        # "+" means a space only in a query. Escapes are kept, so that the node still rejects invalid ones.
         encoded = quote(name.replace("+", " "), safe="%", errors="surrogateescape")
-        segments[index] = encoded.replace("%2F", "/") if is_key else encoded
+        segments[index] = encoded.replace("%2F", "/") if allows_slashes else encoded
     return API_PREFIX + "/".join(segments)
 
 
 def strip_name_params(query: str) -> str:
-    return "&".join(part for part in query.split("&") if not _is_name_param(part))
+    return "&".join(param for param in query.split("&") if not _is_name_param(param))
 
 
-def _is_name_param(part: str) -> bool:
-    return part.startswith(f"{NAME_PARAM}=")
+def _is_name_param(param: str) -> bool:
+    return param.startswith(f"{NAME_PARAM}=")
