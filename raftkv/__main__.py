@@ -3,12 +3,12 @@
 import atexit
 import gc
 
-from raftkv.base.gc_threshold import raise_gc_threshold
+from raftkv.base.gc_threshold import increase_gc_threshold
 
 
 def run() -> None:
     """Run the CLI, with garbage collection reduced for faster startup and exit."""
-    raise_gc_threshold()
+    increase_gc_threshold()
     # Frozen objects are skipped by the interpreter's final garbage collection.
     atexit.register(gc.freeze)
     from raftkv.cli import main  # noqa: PLC0415 - imports are faster with the raised threshold

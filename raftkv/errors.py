@@ -532,7 +532,7 @@ class FatalNodeError(Exception):
         self.exit_code = exit_code
 
 
-def format_one_line(error: object, max_chars: int | None = None) -> str:
+def format_error_line(error: object, max_chars: int | None = None) -> str:
     """Return the error's message on a single line, or its class name if the message is empty."""
     return " ".join(str(error).split())[:max_chars] or type(error).__name__
 

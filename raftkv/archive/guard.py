@@ -63,7 +63,7 @@ class ArchiveErrorGuard:
         # Why the archive is blocked, or None. Only a successful write clears it.
         self.blocked_reason: str | None = None
         # The last ``blocked_reason`` that was logged; None once the recovery has been logged.
-        self._logged_reason: str | None = None
+        self._logged_blocked_reason: str | None = None
         self._unblocked_since_s: float | None = None
         # Why the file was erased; None once it has been recreated.
         self._erase_cause: LossCause | None = None
@@ -116,7 +116,7 @@ class ArchiveErrorGuard:
             events_with_gap, pending.revision, size_bytes=0, memory_growth_bytes=0, submitted_at_s=now_s
         )
 
-    def check_unblocked(self) -> None:
+    def raise_if_blocked(self) -> None:
         """Raise ``TimedOut`` while blocked: a read could return values that a buffered event must purge."""
         if (reason := self.blocked_reason) is not None:
             raise make_blocked_error(reason)
@@ -179,9 +179,9 @@ class ArchiveErrorGuard:
             self._file.erase()
 
     def _mark_blocked(self, reason: str) -> None:
-        if reason != self._logged_reason:
+        if reason != self._logged_blocked_reason:
             logger.warning("The archive is blocked, retrying", file=str(self._file.path), reason=reason)
-        self.blocked_reason = self._logged_reason = reason
+        self.blocked_reason = self._logged_blocked_reason = reason
         self._unblocked_since_s = None
 
     def update_recovery_status(self, now_s: float) -> None:
@@ -189,13 +189,13 @@ class ArchiveErrorGuard:
 
         Call this periodically with the event loop's time.
         """
-        if self._logged_reason is None or self.blocked_reason is not None:
+        if self._logged_blocked_reason is None or self.blocked_reason is not None:
             return
         if self._unblocked_since_s is None:
             self._unblocked_since_s = now_s
         elif now_s - self._unblocked_since_s >= _RECOVERED_AFTER_S:
             logger.info("The archive has caught up")
-            self._logged_reason = self.unknown_error_reason = None
+            self._logged_blocked_reason = self.unknown_error_reason = None
 
 
 def make_blocked_error(reason: str) -> TimedOut:

@@ -56,7 +56,7 @@ class RangeGap(NamedTuple):
     end: bytes
     until_revision: int
     # An upper bound on the time of ``until_revision``.
-    wall_ms: int
+    until_history_ms: int
     # Whether only changes of leased keys were evicted. Past values without a lease are then still known, but
     # a key that seems absent may have existed with a lease.
     is_leased_only: bool
@@ -78,7 +78,7 @@ class RevisionSpan(NamedTuple):
 
     after_revision: int
     # An upper bound on the time of the changes before the span.
-    after_wall_ms: int
+    start_history_ms: int
     until_revision: int
     # Whether the backfill has ended. Until then, other members may have earlier changes.
     is_backfill_finished: bool
@@ -86,9 +86,13 @@ class RevisionSpan(NamedTuple):
     # have yet to be fetched: those at the positions below this one.
     resume_position: int = NO_PARTIAL_REVISION
 
-    def with_end(self, revision: int) -> RevisionSpan:
+    def with_until_revision(self, revision: int) -> RevisionSpan:
         return RevisionSpan(
-            self.after_revision, self.after_wall_ms, revision, self.is_backfill_finished, self.resume_position
+            self.after_revision,
+            self.start_history_ms,
+            revision,
+            self.is_backfill_finished,
+            self.resume_position,
         )
 
 
@@ -110,7 +114,7 @@ class HistoricalRangePage(NamedTuple):
     """
 
     records: list[ChangeRecord]
-    unknown_keys: list[bytes]
+    unavailable_keys: list[bytes]
     next_key: bytes | None
     range_gaps: tuple[RangeGap, ...] = ()
 
@@ -124,21 +128,21 @@ class BackfillPage(NamedTuple):
     """
 
     after_revision: int
-    after_wall_ms: int
+    start_history_ms: int
     records: list[ChangeRecord]
     key_gaps: list[KeyGap]
     range_gaps: list[RangeGap]
     resume_position: int
 
 
-class ArchiveReport(NamedTuple):
+class PeerArchiveReport(NamedTuple):
     """A summary of a member's archive, which the member sends to its peers periodically."""
 
     # Increases when the member has backfilled changes, which makes it worth querying again.
     backfill_count: int
     # The start of the member's ``RevisionSpan``, or 0 if it has no archive.
     after_revision: int
-    after_wall_ms: int
+    start_history_ms: int
 
 
 class LossCause(StrEnum):
@@ -157,10 +161,10 @@ class LossCause(StrEnum):
 
 
 class HistoryLoss(NamedTuple):
-    """A record that the archive lacks changes that it should have, none of them newer than ``until_ms``."""
+    """A record that the archive lacks changes that it should have, none of them newer than ``until_history_ms``."""
 
     cause: LossCause
-    until_ms: int
+    until_history_ms: int
     # Whether all other members have responded that they lack these changes too.
     is_cluster_wide: bool = False
 
@@ -172,7 +176,7 @@ class ChangeEvent(NamedTuple):
     """The state machine applied ``changes``."""
 
     changes: list[Change]
-    wall_ms: int
+    history_ms: int
     cluster_ms: int
     user: str
 
@@ -185,12 +189,12 @@ class RevisionSkipEvent(NamedTuple):
     """
 
     revision: int
-    wall_ms: int
+    history_ms: int
     purged_revision: int
     cause: LossCause = LossCause.MISSED
 
 
-class HistoryStartEvent(NamedTuple):
+class HistoryResetEvent(NamedTuple):
     """The history now starts after ``revision``, as after a restore. Changes up to it are deleted."""
 
     revision: int
@@ -206,4 +210,4 @@ class PurgeEvent(NamedTuple):
     prefix: bytes = b""
 
 
-ArchiveEvent = ChangeEvent | RevisionSkipEvent | HistoryStartEvent | PurgeEvent
+ArchiveEvent = ChangeEvent | RevisionSkipEvent | HistoryResetEvent | PurgeEvent

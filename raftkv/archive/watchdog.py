@@ -27,7 +27,7 @@ HANG_TIMEOUT_S = 30.0
 HUNG_REASON = "its disk doesn't respond"
 
 
-class ThreadExecutorProtocol(Protocol):
+class ArchiveThreadExecutor(Protocol):
     """Runs calls in the archive thread. ``run`` awaits the result, and ``submit`` doesn't."""
 
     async def run(self, call: Callable[[], T]) -> T: ...
@@ -38,7 +38,7 @@ class ThreadExecutorProtocol(Protocol):
 class ArchiveThreadWatchdog:
     """Runs file operations in the archive thread, and monitors their progress. Use it on the event loop."""
 
-    def __init__(self, file: ArchiveFile, thread: ThreadExecutorProtocol) -> None:
+    def __init__(self, file: ArchiveFile, thread: ArchiveThreadExecutor) -> None:
         self._file = file
         self._thread = thread
         self._submitted_calls = 0
@@ -61,7 +61,7 @@ class ArchiveThreadWatchdog:
 
         self._submitted_calls += 1
         if self._check_timer is None:
-            self._schedule_check()
+            self._record_progress_and_schedule_check()
         return await self._thread.run(run_and_count)
 
     def submit_unmonitored(self, call: Callable[[], object]) -> None:
@@ -97,7 +97,7 @@ class ArchiveThreadWatchdog:
         """A counter that increases whenever a call finishes or SQLite reports progress."""
         return self._finished_calls + self._file.progress_count
 
-    def _schedule_check(self) -> None:
+    def _record_progress_and_schedule_check(self) -> None:
         """Reset the stall time if the thread has made progress, and schedule the next check."""
         if (progress := self._progress_count) != self._last_progress_count:
             self._last_progress_count = progress
@@ -116,4 +116,4 @@ class ArchiveThreadWatchdog:
         for timeout, duration_s in self._stall_limits_s.items():
             if self.is_stalled_for(duration_s) and not timeout.expired():
                 timeout.reschedule(asyncio.get_running_loop().time())
-        self._schedule_check()
+        self._record_progress_and_schedule_check()

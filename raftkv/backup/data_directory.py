@@ -18,7 +18,7 @@ from raftkv.backup.parts import BackupPart, find_backup_part, verify_part
 from raftkv.backup.progress import Progress, track_progress
 from raftkv.backup.source import open_backup
 from raftkv.base.platforms import require_unix
-from raftkv.config import Address, Config, parse_cluster
+from raftkv.config import Address, Config, parse_cluster_members
 from raftkv.consensus.types import NodeId
 from raftkv.state_machine.engine.restore import choose_unused_revision, convert_for_new_cluster
 from raftkv.state_machine.store.row import MAX_REVISION
@@ -106,7 +106,7 @@ def build_bootstrap_config(node_id: str, data_dir: Path, cluster: str) -> Config
     """Build the minimal ``Config`` needed to initialize a data directory. Raises ``FatalNodeError``."""
     # ``Config`` requires addresses, but a restore doesn't use them.
     unused_address = Address("127.0.0.1", 1)
-    if not (members := parse_cluster(cluster)):
+    if not (members := parse_cluster_members(cluster)):
         raise BadArgument("--cluster is empty: give ID=HOST:PORT for each member, separated by commas")
     return Config(NodeId(node_id), data_dir, unused_address, unused_address, members)
 

@@ -242,10 +242,10 @@ class _ShardedStoreDownloader:
     def _discover_groups(self) -> dict[str, GroupReader]:
         """Return a reader per group in the home cluster's shard table, by name, initial cluster first."""
         # Ask the initial cluster where the home cluster is, and then fetch the current table from there.
-        initial_table = self._get_group_reader(self._initial_cluster_id, urls=()).fetch_shard_table()
+        initial_table = self._get_or_create_reader(self._initial_cluster_id, urls=()).fetch_shard_table()
         home = initial_table.group(initial_table.home)
-        with _add_group_to_errors(home.name):
-            home_table = self._get_group_reader(home.cluster_id, home.urls).fetch_shard_table()
+        with _annotate_errors_with_group(home.name):
+            home_table = self._get_or_create_reader(home.cluster_id, home.urls).fetch_shard_table()
         # False sorts before True, so the initial cluster comes first.
         groups = sorted(home_table.groups, key=lambda group: group.cluster_id != self._initial_cluster_id)
         if groups[0].cluster_id != self._initial_cluster_id:
@@ -253,9 +253,9 @@ class _ShardedStoreDownloader:
                 f"no backup was made, because the cluster at {self._initial_endpoint} isn't a group of its "
                 "store: it was removed or replaced, or was restored and is waiting for raftkv shards confirm"
             )
-        return {group.name: self._get_group_reader(group.cluster_id, group.urls) for group in groups}
+        return {group.name: self._get_or_create_reader(group.cluster_id, group.urls) for group in groups}
 
-    def _get_group_reader(self, cluster_id: str, urls: Sequence[str]) -> GroupReader:
+    def _get_or_create_reader(self, cluster_id: str, urls: Sequence[str]) -> GroupReader:
         if cluster_id not in self._readers_by_cluster_id:
             preferred_urls = [self._initial_endpoint] if cluster_id == self._initial_cluster_id else []
             self._readers_by_cluster_id[cluster_id] = GroupReader(
@@ -279,7 +279,7 @@ def _download_all_groups(
     """
 
     def download_group(group_name: str) -> None:
-        with _add_group_to_errors(group_name), translate_os_errors("writing the backup failed"):
+        with _annotate_errors_with_group(group_name), translate_os_errors("writing the backup failed"):
             with closing(readers_by_group[group_name].download_snapshot(consistency)) as download:
                 while chunk := download.read(_CHUNK_BYTES):
                     files_by_group[group_name].write(chunk)
@@ -293,7 +293,7 @@ def _download_all_groups(
 
 
 @contextmanager
-def _add_group_to_errors(group: str) -> Iterator[None]:
+def _annotate_errors_with_group(group: str) -> Iterator[None]:
     """Add the group's name and "no backup was made" to any ``RaftkvError`` raised in the block."""
     try:
         yield

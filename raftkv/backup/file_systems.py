@@ -25,7 +25,7 @@ def is_hard_link_unsupported(error: OSError) -> bool:
 
 
 @contextmanager
-def translate_unsupported_flock(directory: Path) -> Iterator[None]:
+def translate_flock_unsupported_error(directory: Path) -> Iterator[None]:
     """Raise ``BackupError`` if ``flock`` fails in the block because the file system doesn't support it."""
     try:
         yield

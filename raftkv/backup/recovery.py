@@ -11,12 +11,12 @@ from typing import NamedTuple
 from raftkv.backup.data_directory import build_bootstrap_config, choose_first_revision, hold_data_dir_lock
 from raftkv.backup.errors import BackupError, translate_node_errors
 from raftkv.config import Config
-from raftkv.server.bootstrap.force_new_cluster import SurvivingNodeState, read_surviving_node
-from raftkv.server.bootstrap.rules import build_initial_cluster_state, build_local_description
+from raftkv.server.bootstrap.force_new_cluster import SurvivingNodeState, load_surviving_node_state
+from raftkv.server.bootstrap.rules import build_initial_cluster_state, build_local_member_info
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.storage.bootstrap import check_directory_empty, initialize_log, write_seed_data
 from raftkv.storage.disk import OsFileSystem
-from raftkv.storage.identity import random_id
+from raftkv.storage.identity import generate_hex_id
 
 
 class RecoveryResult(NamedTuple):
@@ -50,7 +50,9 @@ def recover(
     truncated log that has lost acknowledged writes. Raises ``BackupError``.
     """
     with translate_node_errors(), hold_data_dir_lock(data_dir):
-        survivor = read_surviving_node(OsFileSystem(), data_dir, allow_shortened_log=allow_shortened_log)
+        survivor = load_surviving_node_state(
+            OsFileSystem(), data_dir, allow_shortened_log=allow_shortened_log
+        )
         revision = choose_first_revision(survivor.machine.store.revision, bump_revision)
         if not survivor.last_applied.index:
             raise BackupError(f"{data_dir}: the log of this node is empty, so there is nothing to recover")
@@ -64,7 +66,7 @@ def _bootstrap_from_survivor(config: Config, survivor: SurvivingNodeState, revis
     file_system = OsFileSystem()
     directory = config.data_dir
     previous_cluster_ids = survivor.cluster_ids
-    cluster_id = random_id(file_system)
+    cluster_id = generate_hex_id(file_system)
     chunks = convert_for_new_cluster(survivor.machine.export(), revision)
     with hold_data_dir_lock(directory):
         check_directory_empty(file_system, directory)
@@ -77,7 +79,7 @@ def _bootstrap_from_survivor(config: Config, survivor: SurvivingNodeState, revis
             chunks=chunks,
         )
         new_cluster = build_initial_cluster_state(
-            [build_local_description(config, identity)], cluster_id, previous_cluster_ids
+            [build_local_member_info(config, identity)], cluster_id, previous_cluster_ids
         )
         initialize_log(file_system, directory, identity, new_cluster)
     return cluster_id

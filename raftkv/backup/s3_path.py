@@ -14,7 +14,7 @@ from obstore.store import ObjectStore
 from raftkv.backup import s3
 from raftkv.backup.errors import BackupError
 from raftkv.backup.s3_reader import CHUNK_BYTES, S3Reader
-from raftkv.backup.store_errors import is_missing_object, translate_store_errors
+from raftkv.backup.store_errors import is_missing_object_error, translate_store_errors
 
 
 @dataclass(frozen=True, order=True)
@@ -68,7 +68,7 @@ class S3Path:
                 if "<Code>AccessDenied<" not in str(error):
                     raise
             except FileNotFoundError as error:
-                if not is_missing_object(error):
+                if not is_missing_object_error(error):
                     raise
         return False
 

@@ -47,7 +47,7 @@ class S3Reader(io.RawIOBase):
             response = store.get(object_name)
             self._size_bytes = response.meta["size"]
             self._e_tag = response.meta["e_tag"]
-            self._open_stream(response)
+            self._start_streaming_response(response)
 
     def readable(self) -> bool:
         return True
@@ -89,7 +89,7 @@ class S3Reader(io.RawIOBase):
                 self._supports_ranges and self._read_offset > self._chunk_end_offset + CHUNK_BYTES
             )
             if self._stream is None or is_before_chunk or should_skip_ahead:
-                self._open_stream(self._request_object())
+                self._start_streaming_response(self._request_object())
                 continue
             try:
                 chunk = next(self._stream)
@@ -118,7 +118,7 @@ class S3Reader(io.RawIOBase):
                 self._supports_ranges = False
         return self._store.get(self._object_name)
 
-    def _open_stream(self, response: GetResult) -> None:
+    def _start_streaming_response(self, response: GetResult) -> None:
         # Compare versions on the client, because not every server honors If-Match.
         if (response.meta["size"], response.meta["e_tag"]) != (self._size_bytes, self._e_tag):
             raise BackupError(f"{self._url}: the object was replaced during the download. Try again")

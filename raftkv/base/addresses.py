@@ -42,7 +42,7 @@ class Address:
     port: int
 
     @property
-    def is_anywhere(self) -> bool:
+    def is_wildcard(self) -> bool:
         """Whether this is a wildcard address, at which a node can listen but can't be reached."""
         # NB: the OS also accepts "0" and "::0" as wildcard addresses.
         return self.host in ("*", "0") or (_is_ip(self.host) and ip_address(self.host).is_unspecified)
@@ -92,7 +92,7 @@ def _split_on_commas(texts: Sequence[str]) -> list[str]:
     return [part.strip() for text in texts for part in text.split(",") if part.strip()]
 
 
-def parse_cluster(text: str) -> dict[NodeId, Address]:
+def parse_cluster_members(text: str) -> dict[NodeId, Address]:
     """Parse ``n1=host:port,n2=host:port`` into a mapping sorted by node id."""
     members: dict[NodeId, Address] = {}
     for part in _split_on_commas([text]):

@@ -42,7 +42,7 @@ CERT_NAME_HEADER = "Raftkv-Certified"
 # Identifies a blocking request across all its attempts.
 REQUEST_ID_HEADER = "Raftkv-Request-Id"
 # In a request with one group's part of a batch: identifies the whole batch, which the idempotency key covers.
-BATCH_IDENTITY_HEADER = "Raftkv-Batch"
+BATCH_IDEMPOTENCY_HEADER = "Raftkv-Batch"
 # In responses: indicates that the group doesn't serve the shard.
 MOVED_HEADER = "raftkv-moved"
 # In a response with one group's part of a listing: one byte per shard, in hex, that is 1 if the group serves

@@ -6,7 +6,7 @@ _RAISED_THRESHOLD = 50_000
 _DEFAULT_THRESHOLDS = gc.get_threshold()
 
 
-def raise_gc_threshold() -> None:
+def increase_gc_threshold() -> None:
     """Make garbage collections rare, to speed up short commands.
 
     Most commands take a tenth of a second, and scanning their imported modules for garbage would add 15 %.
@@ -15,6 +15,6 @@ def raise_gc_threshold() -> None:
 
 
 def restore_gc_threshold() -> None:
-    """Undo ``raise_gc_threshold`` for a long-running command, which would accumulate 10 MiB of garbage."""
+    """Undo ``increase_gc_threshold`` for a long-running command, which would accumulate 10 MiB of garbage."""
     if gc.get_threshold()[0] == _RAISED_THRESHOLD:
         gc.set_threshold(*_DEFAULT_THRESHOLDS)

@@ -39,7 +39,7 @@ def _split_path(path: str) -> list[str]:
     return path.removeprefix(API_PREFIX).split("/")
 
 
-def move_names_to_query(path_and_query: str) -> str:
+def to_named_path(path_and_query: str) -> str:
     """Convert a path that isn't proxy-safe to a named path, keeping any query parameters."""
     path, _, query = path_and_query.partition("?")
     segments = []

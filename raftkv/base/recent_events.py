@@ -44,7 +44,7 @@ class RecentEventLog:
             self.add("link_up" if peer in connected_peers else "link_down", peer=peer)
         self._connected_peers = connected_peers
 
-    def get_recent(self, within_s: float) -> dict[str, Any]:
+    def build_report(self, within_s: float) -> dict[str, Any]:
         """Return the events of the last ``within_s`` seconds, oldest first, and this node's current time.
 
         The time is included because clocks differ between nodes. ``clock_ms`` and an event's ``at_ms`` are

@@ -32,11 +32,13 @@ _EXIT_WAIT_S = 1.0
 _EXIT_TAIL_LINES = 10
 
 
-def _format_dropped_warning(line_count: int) -> str:
+def _format_dropped_lines_warning(line_count: int) -> str:
     return f"Warning: {format_count(line_count, 'line')} dropped, because stderr wasn't read in time"
 
 
-def install_nonblocking_stderr(describe_dropped: Callable[[int], str] = _format_dropped_warning) -> None:
+def install_nonblocking_stderr(
+    describe_dropped: Callable[[int], str] = _format_dropped_lines_warning,
+) -> None:
     """Replace ``sys.stderr`` for good, unless it is a regular file or has already been replaced.
 
     ``describe_dropped`` formats the notice about a number of dropped lines, without a trailing newline.

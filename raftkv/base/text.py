@@ -18,7 +18,7 @@ def format_size(size_bytes: float) -> str:
     return format_count(round(size_bytes), "byte")
 
 
-def format_over_limit(size_bytes: int, limit_bytes: int) -> str:
+def format_size_over_limit(size_bytes: int, limit_bytes: int) -> str:
     """Return text such as "1 byte over the limit of 4.0 KiB".
 
     The excess is shown instead of the size, because the rounded size and limit might look equal.
@@ -51,7 +51,7 @@ def format_duration_in_words(duration_ms: int) -> str:
     return format_count(duration_ms, "millisecond")
 
 
-def format_rough_age(age_ms: float) -> str:
+def format_age_rounded_down(age_ms: float) -> str:
     """Return an age such as "45s", "90m", "30h" or "7d".
 
     The age is rounded down, so that using it as a point in time never goes too far back.

@@ -14,7 +14,7 @@ _ENCODINGS_BY_BOM = {
 }
 
 
-def decode_text(data: bytes) -> str:
+def decode_using_bom(data: bytes) -> str:
     """Decode ``data`` according to its BOM, or as UTF-8 if it has none. Raises ``UnicodeDecodeError``."""
     for bom, encoding in _ENCODINGS_BY_BOM.items():
         if data.startswith(bom):

@@ -23,7 +23,7 @@ import click
 from click.core import ParameterSource
 
 from raftkv.base.text import format_duration_in_words
-from raftkv.base.text_files import decode_text
+from raftkv.base.text_files import decode_using_bom
 from raftkv.cli.ambient_options import is_ambient_option
 from raftkv.cli.units import lacks_unit, parse_duration
 
@@ -112,7 +112,7 @@ class _ConfigFileReader:
         import tomllib  # noqa: PLC0415 - most runs read no file
 
         try:
-            document = tomllib.loads(decode_text(self._path.read_bytes()))
+            document = tomllib.loads(decode_using_bom(self._path.read_bytes()))
         except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
             raise self._make_usage_error(str(error)) from error
         tables = {key: value for key, value in document.items() if isinstance(value, dict)}

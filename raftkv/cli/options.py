@@ -46,7 +46,7 @@ class ConsistencyChoice(click.Choice):  # type: ignore[type-arg]  # not generic 
         return super().convert(value, param, ctx)
 
 
-def parse_bounded_duration(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
+def parse_duration_up_to_one_year(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
     """Parse a positive duration of at most a year, and return seconds. See ``raftkv.base.durations``."""
     duration_s = parse_duration(value)
     if not 0 < duration_s <= MAX_DURATION_S:
@@ -137,7 +137,7 @@ def _export_to_environment(ctx: click.Context, parameter: click.Parameter, value
     ctx.call_on_close(restore_environment)
 
 
-def _make_exported_path_option(name: str, help_text: str) -> Callable[[CommandT], CommandT]:
+def _make_env_var_path_option(name: str, help_text: str) -> Callable[[CommandT], CommandT]:
     """Return an option whose path goes into ``RAFTKV_<OPTION>``, instead of to the command's function."""
     path_type = click.Path(exists=True, dir_okay=False, path_type=Path)
     return click.option(
@@ -167,12 +167,10 @@ endpoints_option = combine_options(
         metavar="URL,URL,...",
         help="URLs of the nodes, tried in this order.",
     ),
-    _make_exported_path_option(
-        "--ca", "For https: the CA that signs the nodes' certificates, in PEM format."
-    ),
-    _make_exported_path_option("--cert", "For https: your certificate, in PEM format."),
-    _make_exported_path_option("--cert-key", "The private key of --cert."),
-    _make_exported_path_option("--token-file", "Your access token, for a cluster that requires credentials."),
+    _make_env_var_path_option("--ca", "For https: the CA that signs the nodes' certificates, in PEM format."),
+    _make_env_var_path_option("--cert", "For https: your certificate, in PEM format."),
+    _make_env_var_path_option("--cert-key", "The private key of --cert."),
+    _make_env_var_path_option("--token-file", "Your access token, for a cluster that requires credentials."),
 )
 
 replicated_option = click.option(
@@ -198,7 +196,12 @@ def timeout_option(default: str, help_text: str) -> Callable[[CommandT], Command
 def ttl_option(help_text: str) -> Callable[[CommandT], CommandT]:
     """Return the ``--ttl`` option, passed as ``ttl_s``, for a lease that this process renews."""
     return click.option(
-        "--ttl", "ttl_s", callback=parse_bounded_duration, default="10s", metavar="DURATION", help=help_text
+        "--ttl",
+        "ttl_s",
+        callback=parse_duration_up_to_one_year,
+        default="10s",
+        metavar="DURATION",
+        help=help_text,
     )
 
 
@@ -276,11 +279,11 @@ def pass_client(
 
 
 # Decorators for ordinary client commands. Besides adding options, they pass ``client`` and ``output``.
-read_options = pass_client("5s", "Give up after this time.", writes=False)
-write_options = pass_client("5s", "Give up after this time.", writes=True)
+pass_read_client = pass_client("5s", "Give up after this time.", writes=False)
+pass_write_client = pass_client("5s", "Give up after this time.", writes=True)
 
 
-class ProgramRunnerCommand(click.Command):
+class SubprocessCommand(click.Command):
     """A click command that runs another program, as in ``raftkv lock NAME -- make test``.
 
     Its last click argument must be named ``command``, and receives the program's argv. If there is a ``--``,

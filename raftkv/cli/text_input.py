@@ -6,13 +6,13 @@ from typing import IO
 
 import click
 
-from raftkv.base.text_files import decode_text
+from raftkv.base.text_files import decode_using_bom
 
 
 def read_text(file: IO[bytes]) -> str:
     """Read and decode the whole file, honoring a byte order mark. Raises ``click.UsageError``."""
     try:
-        return decode_text(file.read())
+        return decode_using_bom(file.read())
     except UnicodeDecodeError:
         raise click.UsageError(
             f"{getattr(file, 'name', 'the file')} isn't UTF-8 text. Save it as UTF-8"

@@ -54,7 +54,7 @@ def parse_retention(value: Duration) -> float:
         ) from None
 
 
-def format_exact_size(size_bytes: int) -> str:
+def format_size_option(size_bytes: int) -> str:
     """Format a size as an option value, such as 64MiB or 1.5MiB. With a unit, it has up to 6 digits."""
     for unit, unit_bytes in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
         # Use the largest unit in which the size is a multiple of 0.5.

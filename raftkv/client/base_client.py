@@ -39,7 +39,7 @@ class BaseClient:
     @property
     def _cluster_tracker(self) -> ClusterIdTracker:
         """The tracker of the cluster id, which changes after a restore or a recovery."""
-        return self._executor.cluster_tracker
+        return self._executor.cluster_id_tracker
 
     def _new_retry_state(self, description: str) -> RetryState:
         return self._executor.new_retry_state(description)
@@ -55,17 +55,17 @@ class BaseClient:
 
     def _timeout_on_shutdown(self) -> AbstractAsyncContextManager[None]:
         """Return a context manager that keeps a lease or lock release from delaying a shutdown for long."""
-        return self._lifecycle.release_timeout_policy.timeout_on_shutdown()
+        return self._lifecycle.shutdown_timeout_policy.timeout_on_shutdown()
 
     @property
     def stopping(self) -> bool:
         """Whether a graceful shutdown has started. Long-running functions can check this to return early."""
-        return self._lifecycle.is_stopping
+        return self._lifecycle.is_stopping_main_loops
 
     @property
     def cluster_id(self) -> str:
         """The id of the cluster, or "" before its first response. A restore or a recovery changes it."""
-        return self._executor.cluster_tracker.id
+        return self._executor.cluster_id_tracker.id
 
     @property
     def endpoints(self) -> tuple[str, ...]:

@@ -121,7 +121,7 @@ def parse_problem_details(document: Mapping[str, Any], status: int, sender: str)
     return error
 
 
-def make_non_node_response_error(endpoint: str, status: int) -> InvalidResponse:
+def make_invalid_response_error(endpoint: str, status: int) -> InvalidResponse:
     """Build the error for a response that isn't from a raftkv node, with advice based on its status.
 
     The outcome is unknown even after a 403 or 404, because a proxy may have forwarded the request to a node,

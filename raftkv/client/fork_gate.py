@@ -79,7 +79,7 @@ class ForkGate:
         # imported the client, because ``begin_fork`` then didn't run.
         self._active_forks.try_decrement()
 
-    def reset(self) -> None:
+    def reset_in_child(self) -> None:
         """Discard the state inherited from the parent. Called in the child process."""
         self._busy_threads.clear()
         self._active_forks.reset()

@@ -69,7 +69,7 @@ class _ForkRegistry:
             if self._reset_started_by_pid == pid:
                 return
             self._reset_started_by_pid = pid
-            _gate.reset()
+            _gate.reset_in_child()
             for listener in list(self.listeners):
                 listener.after_fork()
             for callback in self.callbacks:

@@ -8,14 +8,14 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 
-def get_gevent_monkey() -> Any:
+def get_gevent_monkey_module() -> Any:
     """Return the ``gevent.monkey`` module, or None if the program hasn't imported it."""
     return sys.modules.get("gevent.monkey")
 
 
 def get_unpatched(module: str, name: str) -> Any:
     """Return the original attribute of a standard library module, bypassing gevent's patches."""
-    if (monkey := get_gevent_monkey()) is None:
+    if (monkey := get_gevent_monkey_module()) is None:
         return getattr(importlib.import_module(module), name)
     return monkey.get_original(module, name)
 

@@ -53,7 +53,7 @@ class RetryState:
         description: The operation's name in log messages, such as "the view 'config/'".
         has_started: Whether startup is complete, meaning that the cluster has accepted the operation once.
         should_retry_at_startup: Whether transient errors are also retried during startup.
-        deadline: The ``clock()`` time after which ``backoff_or_raise`` always raises.
+        deadline: The ``clock()`` time after which ``next_delay_or_raise`` always raises.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class RetryState:
         """``background_errors`` is shared within a client, and maps each operation to its latest error."""
         self.description = description
         self.has_started = False
-        self.should_retry_at_startup = False
+        self.retries_transient_errors_at_startup = False
         self.deadline = inf
         self._clock = clock
         self._background_errors = background_errors
@@ -82,12 +82,12 @@ class RetryState:
             logger.info("Recovered from errors in %s", self.description)
             self.clear()
 
-    def backoff_or_raise(self, error: RaftkvError) -> float:
+    def next_delay_or_raise(self, error: RaftkvError) -> float:
         """Record the failure and return the backoff in seconds, or raise ``error`` if no retry is allowed."""
         if self.has_started:
             is_retryable = not is_permanent(error)
         else:
-            is_retryable = self.should_retry_at_startup and is_transient(error)
+            is_retryable = self.retries_transient_errors_at_startup and is_transient(error)
         remaining_s = self.deadline - self._clock()
         if not is_retryable or remaining_s <= 0:
             raise error
@@ -96,7 +96,7 @@ class RetryState:
     def record_failure(self, error: RaftkvError) -> float:
         """Record and log the failure, and return the backoff in seconds.
 
-        Background tasks call this instead of ``backoff_or_raise``, because they have no caller to raise to.
+        Background tasks call this instead of ``next_delay_or_raise``, because they have no caller to raise to.
         """
         self._background_errors[self] = error
         self._consecutive_failures += 1

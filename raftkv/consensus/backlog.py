@@ -23,7 +23,7 @@ class ProposalBacklogHandler:
         self._state = state
         self._replication = replication
 
-    def add_forwarded(self, leader: Leader, sender: NodeId, batches: Sequence[bytes]) -> None:
+    def add_forwarded_batches(self, leader: Leader, sender: NodeId, batches: Sequence[bytes]) -> None:
         """Append or queue the batches that a follower forwarded.
 
         If the sender's share of the backlog is full, its oldest batch is dropped, because the sender has
@@ -54,13 +54,13 @@ class ProposalBacklogHandler:
             leader.backlog.append((sender, batch))
             self.flush_to_log(leader)
 
-    def can_accept_local(self, leader: Leader) -> bool:
+    def can_accept_local_batch(self, leader: Leader) -> bool:
         """Return whether a batch from the leader's own clients would be appended or queued now."""
         if not leader.backlog:
-            return self._replication.accepts_entries(leader)
+            return self._replication.can_append(leader)
         return leader.transfer is None and self._count_free_slots(leader, self._state.node_id) > 0
 
-    def try_add_local(self, leader: Leader, batches: Sequence[bytes]) -> bool:
+    def try_add_local_batches(self, leader: Leader, batches: Sequence[bytes]) -> bool:
         """Queue batches from the leader's own clients.
 
         Local batches need a position in the queue, because forwarded batches would otherwise use up all
@@ -75,7 +75,7 @@ class ProposalBacklogHandler:
 
     def flush_to_log(self, leader: Leader) -> None:
         """Append queued batches in arrival order, for as long as the leader accepts entries."""
-        while leader.backlog and self._replication.accepts_entries(leader):
+        while leader.backlog and self._replication.can_append(leader):
             sender, batch = leader.backlog.popleft()
             index = self._replication.append(leader, EntryKind.BATCH, batch)
             if (progress := leader.progress.get(sender)) is not None:

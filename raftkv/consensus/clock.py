@@ -45,42 +45,42 @@ class LeaderClock:
     heartbeat round (rule 1). A slow disk therefore extends leases, though not indefinitely.
     """
 
-    # The cluster time at ``last_able_to_commit_at_ms``, before subtracting ``stopped_duration_ms``.
+    # The cluster time at ``last_available_at_ms``, before subtracting ``stopped_duration_ms``.
     base_time_ms: float
 
-    # The most that the clock advances between two calls to ``record_able_to_commit`` (rule 1).
+    # The most that the clock advances between two calls to ``record_availability`` (rule 1).
     max_unconfirmed_advance_ms: float
 
-    # Initially infinite, so that the clock doesn't advance until the first call to ``record_able_to_commit``.
-    last_able_to_commit_at_ms: float = float("inf")
+    # Initially infinite, so that the clock doesn't advance until the first call to ``record_availability``.
+    last_available_at_ms: float = float("inf")
 
     # The cluster time at which the clock stops. Set while the leader is far behind in applying entries, such
     # as during a large deletion, because lease renewals get no response then.
-    limit_ms: int | None = None
+    stop_at_ms: int | None = None
 
     # The total time that the clock has spent stopped at earlier limits.
     stopped_duration_ms: int = 0
 
     def cluster_time_at(self, now_ms: float) -> int:
         """Return the cluster time at ``now_ms``. It never decreases or outpaces the node's clock."""
-        elapsed_ms = min(max(0.0, now_ms - self.last_able_to_commit_at_ms), self.max_unconfirmed_advance_ms)
+        elapsed_ms = min(max(0.0, now_ms - self.last_available_at_ms), self.max_unconfirmed_advance_ms)
         unlimited_ms = int(self.base_time_ms + elapsed_ms) - self.stopped_duration_ms
-        return unlimited_ms if self.limit_ms is None else min(unlimited_ms, self.limit_ms)
+        return unlimited_ms if self.stop_at_ms is None else min(unlimited_ms, self.stop_at_ms)
 
-    def set_limit(self, now_ms: float, limit_ms: int | None) -> None:
-        """Stop the clock at cluster time ``limit_ms``, or immediately if that time has passed.
+    def set_stop_time(self, now_ms: float, stop_at_ms: int | None) -> None:
+        """Stop the clock at cluster time ``stop_at_ms``, or immediately if that time has passed.
 
         None lets the clock resume from where it stopped, without jumping ahead.
         """
         reached_ms = self.cluster_time_at(now_ms)
         # Clear the old limit to measure how long it has held the clock back, and discount that time.
-        self.limit_ms = None
+        self.stop_at_ms = None
         unlimited_ms = self.cluster_time_at(now_ms)
         self.stopped_duration_ms += unlimited_ms - reached_ms
-        self.limit_ms = None if limit_ms is None else max(limit_ms, reached_ms)
+        self.stop_at_ms = None if stop_at_ms is None else max(stop_at_ms, reached_ms)
 
-    def record_able_to_commit(self, now_ms: float) -> None:
+    def record_availability(self, now_ms: float) -> None:
         """Record that the leader committed a write at ``now_ms``, or was idle and confirmed by a quorum."""
-        elapsed_ms = max(0.0, now_ms - self.last_able_to_commit_at_ms)
+        elapsed_ms = max(0.0, now_ms - self.last_available_at_ms)
         self.base_time_ms += min(elapsed_ms, self.max_unconfirmed_advance_ms)
-        self.last_able_to_commit_at_ms = now_ms
+        self.last_available_at_ms = now_ms

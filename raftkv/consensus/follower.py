@@ -89,7 +89,7 @@ class FollowerHandler:
             health = state.health
             now_ms = state.now_ms
             reply = HeartbeatReply(
-                heartbeat.round, health.unhealthy_reason(now_ms), health.is_disk_slow(now_ms)
+                heartbeat.round, health.reason_not_to_lead(now_ms), health.is_disk_slow(now_ms)
             )
             state.send(sender, reply)
 

@@ -56,7 +56,7 @@ class HealthTracker:
     def is_disk_slow(self, now_ms: float) -> bool:
         return now_ms < self._slow_until_ms or self.is_disk_stalled(now_ms)
 
-    def unhealthy_reason(self, now_ms: float) -> str:
+    def reason_not_to_lead(self, now_ms: float) -> str:
         """Return why this node should not lead even at an operator's request, or "" if it may lead.
 
         A disk that is merely slow isn't such a reason, although it makes ``is_healthy`` false.

@@ -69,7 +69,7 @@ def on_lease_grant(state: RaftState, leader: Leader, progress: Progress, grant: 
     for round_number, round_started_at_ms in leader.unconfirmed_rounds:
         if round_number == grant.round:
             started_at_ms = choose_lease_start_time(round_started_at_ms, state.now_ms)
-            expires_at_ms = started_at_ms + drift_adjusted_lease_ms(grant.lease_ms, state.timing)
+            expires_at_ms = started_at_ms + shorten_for_clock_drift(grant.lease_ms, state.timing)
             progress.vote_lease_expires_at_ms = max(progress.vote_lease_expires_at_ms, expires_at_ms)
 
 
@@ -82,6 +82,6 @@ def choose_lease_start_time(round_started_at_ms: float, received_at_ms: float) -
     return round_started_at_ms
 
 
-def drift_adjusted_lease_ms(lease_ms: float, timing: RaftTiming) -> float:
+def shorten_for_clock_drift(lease_ms: float, timing: RaftTiming) -> float:
     """Return the minimum time that passes on our clock while ``lease_ms`` passes on any other clock."""
     return lease_ms * (1 - timing.max_clock_drift) / (1 + timing.max_clock_drift)

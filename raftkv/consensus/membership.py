@@ -130,9 +130,7 @@ def decode_membership(data: bytes) -> Membership:
                 )
             case ["address", name, address]:
                 addresses.append((check_id(name), check_address(address)))
-            case ["run", name, directory_id, number, raw_id, *memory] if _are_bounded_integers(
-                number, *memory
-            ):
+            case ["run", name, directory_id, number, raw_id, *memory] if _are_valid_numbers(number, *memory):
                 incarnation_id = "" if raw_id == "-" else check_id(raw_id)
                 memory_bytes = int(memory[0]) if memory else 0
                 incarnation = Incarnation(check_id(directory_id), int(number), incarnation_id, memory_bytes)
@@ -151,7 +149,7 @@ def decode_membership(data: bytes) -> Membership:
     return membership
 
 
-def _are_bounded_integers(*words: str) -> bool:
+def _are_valid_numbers(*words: str) -> bool:
     return all(word.isdecimal() and len(word) <= _MAX_NUMBER_DIGITS for word in words)
 
 
@@ -300,7 +298,7 @@ def apply_change(current: Membership, change: MembershipChange, *, force: bool =
         case UpdateAddress(node, address):
             if node not in current.members:
                 raise ChangeRejectedError(f"{node} is not a member, so its address can't be changed")
-            return _copy_with_changes(current, addresses=dict(current.addresses) | {node: address})
+            return _replace_fields(current, addresses=dict(current.addresses) | {node: address})
         case RegisterIncarnation():
             return _register_incarnation(current, change)
 
@@ -311,19 +309,19 @@ def enter_joint(current: Membership, target: Membership) -> Membership:
         return target
     addresses = dict(current.addresses) | dict(target.addresses)
     incarnations = dict(current.incarnations) | dict(target.incarnations)
-    return _copy_with_changes(target, outgoing=current.voters, addresses=addresses, incarnations=incarnations)
+    return _replace_fields(target, outgoing=current.voters, addresses=addresses, incarnations=incarnations)
 
 
 def leave_joint(membership: Membership) -> Membership:
     """Return C_new, the membership that ends joint consensus by dropping the outgoing voters."""
-    return _copy_with_changes(membership, outgoing=())
+    return _replace_fields(membership, outgoing=())
 
 
 def promote_learner(current: Membership, learner: Learner) -> Membership:
     """Return a membership in which ``learner`` is a voter and any voter that it replaces is removed."""
     voters = ({*current.voters} | {learner.node}) - {learner.replaces}
     learners = [other for other in current.learners if other != learner]
-    return _copy_with_changes(current, voters=voters, learners=learners)
+    return _replace_fields(current, voters=voters, learners=learners)
 
 
 def _add_learner(current: Membership, change: AddLearner, *, force: bool) -> Membership:
@@ -345,7 +343,7 @@ def _add_learner(current: Membership, change: AddLearner, *, force: bool) -> Mem
         raise ChangeRejectedError(f"a cluster has at most {MAX_MEMBERS} members")
     learners = [learner for learner in current.learners if learner.node != node]
     learners.append(Learner(node, change.promote, replaces, is_forced=force and change.promote))
-    return _copy_with_changes(
+    return _replace_fields(
         current, learners=learners, addresses=dict(current.addresses) | {node: change.address}
     )
 
@@ -359,7 +357,7 @@ def _register_incarnation(current: Membership, change: RegisterIncarnation) -> M
     if registered is not None and (reason := find_incarnation_conflict(registered, incarnation)):
         raise ChangeRejectedError(f"{node} can't be registered: {reason}")
     addresses = dict(current.addresses) | {node: change.address}
-    return _copy_with_changes(
+    return _replace_fields(
         current, addresses=addresses, incarnations=dict(current.incarnations) | {node: incarnation}
     )
 
@@ -369,14 +367,14 @@ def _remove_member(current: Membership, node: NodeId) -> Membership:
         return current
     if current.voters == (node,):
         raise ChangeRejectedError(f"{node} is the last voter and can't be removed")
-    return _copy_with_changes(
+    return _replace_fields(
         current,
         voters={*current.voters} - {node},
         learners=[learner for learner in current.learners if learner.node != node],
     )
 
 
-def _copy_with_changes(
+def _replace_fields(
     current: Membership,
     *,
     voters: Iterable[NodeId] | None = None,

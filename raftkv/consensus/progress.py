@@ -45,7 +45,7 @@ class ReplicationMode(Enum):
 
 @dataclass(slots=True)
 class SendPacer:
-    """A rate limiter for one kind of message to one follower, used by ``Leader.try_acquire_send_slot``.
+    """A rate limiter for one kind of message to one follower, used by ``Leader.try_acquire_send_permit``.
 
     A follower that wasn't part of the last quorum is normally sent at most one message per
     ``RaftTiming.pace_ms``, because combining several requests into one message is cheaper. An idle follower
@@ -143,7 +143,7 @@ class Progress:
 
     # -- heartbeats ----------------------------------------------------------------------------------------
 
-    # The baseline for ``check_stalled_since_last_call``.
+    # The baseline for ``detect_stall_on_heartbeat``.
     match_index_at_last_heartbeat: Index = Index(0)
 
     # The round of the last heartbeat sent to the follower. Rounds are heartbeat sequence numbers.
@@ -223,7 +223,7 @@ class Progress:
             return len(self.inflight) < max_messages and self.inflight_bytes < max_bytes
         return self.mode is ReplicationMode.PROBE and not self.is_probe_inflight
 
-    def hold_back_if_could_overtake(self, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
+    def defer_to_preserve_order(self, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
         """Hold back ``entries`` if they could overtake earlier entries, and return whether they must wait.
 
         They could if they need the bulk connection while earlier entries are in flight on the urgent
@@ -291,7 +291,7 @@ class Progress:
         while self.forwarded_indexes and self.forwarded_indexes[0] <= prune_through:
             self.forwarded_indexes.popleft()
 
-    def check_stalled_since_last_call(self) -> bool:
+    def detect_stall_on_heartbeat(self) -> bool:
         """Return whether entries or a probe are in flight with no progress since the last heartbeat.
 
         Call this exactly once per heartbeat, because it also records the baseline for the next check.

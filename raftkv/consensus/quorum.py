@@ -39,7 +39,7 @@ def majority_value(values: Iterable[ComparableT]) -> ComparableT:
     return ordered[majority_size(len(ordered)) - 1]
 
 
-def count_votes(voters: Iterable[NodeId], votes: Mapping[NodeId, bool]) -> VoteResult:
+def tally_votes(voters: Iterable[NodeId], votes: Mapping[NodeId, bool]) -> VoteResult:
     """Return whether an election is won, lost or still undecided. Votes from non-voters are ignored."""
     replies = [votes.get(voter) for voter in voters]
     quorum_size = majority_size(len(replies))

@@ -31,7 +31,7 @@ class ReadGrant(Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeReplyWithTerm:
+class MembershipReplyWithTerm:
     """The reply to ``ConsensusNode.change_members``, from a leader of ``term``."""
 
     term: Term
@@ -70,7 +70,7 @@ class Ready(Struct):
 
     # Messages of any type that vouch for durable state, such as votes and acknowledgements of entries. The
     # Paxos ``Promise`` message is only one of them.
-    promises: tuple[Envelope, ...] = ()
+    messages_after_persist: tuple[Envelope, ...] = ()
 
     # Identifies ``write``, including how far the log is durable once it completes.
     write_id: StorageWriteId = _NO_WRITE_ID
@@ -82,7 +82,7 @@ class Ready(Struct):
     membership: Membership | None = None
 
     # The leader's replies to ``ConsensusNode.change_members`` requests.
-    change_replies: tuple[ChangeReplyWithTerm, ...] = ()
+    change_replies: tuple[MembershipReplyWithTerm, ...] = ()
 
     # The leader's rejections of ``ConsensusNode.transfer_leadership`` requests.
     transfer_rejections: tuple[TransferRejected, ...] = ()

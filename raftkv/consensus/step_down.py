@@ -75,5 +75,5 @@ class StepDownPolicy:
             return progress.is_reachable(state.now_ms, state.timing) and not progress.is_disk_slow
 
         is_leader_working = not state.health.is_disk_slow(state.now_ms)
-        # With booleans, ``quorum_value`` returns whether a quorum has the value True.
-        return self._replication.quorum_value(leader, is_leader_working, is_working)
+        # With booleans, ``highest_reached_by_quorum`` returns whether a quorum has the value True.
+        return self._replication.highest_reached_by_quorum(leader, is_leader_working, is_working)

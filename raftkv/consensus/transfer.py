@@ -54,17 +54,17 @@ class LeaderTransferHandler:
                 return "no other member is reachable and up to date"
         elif reason := self._find_rejection_reason(leader, target):
             return reason
-        self._start_unchecked_transfer(leader, target)
+        self._set_transfer_target(leader, target)
         return ""
 
     def try_transfer_to_healthier_voter(self, leader: Leader) -> bool:
         """Start a transfer to a member that is healthier than this node. Return False if there is none."""
         target = self._choose_target(leader, must_be_healthier=True)
         if target is not None:
-            self._start_unchecked_transfer(leader, target)
+            self._set_transfer_target(leader, target)
         return target is not None
 
-    def _start_unchecked_transfer(self, leader: Leader, target: NodeId) -> None:
+    def _set_transfer_target(self, leader: Leader, target: NodeId) -> None:
         state = self._state
         leader.transfer = LeaderTransfer(target, state.now_ms + state.timing.election_timeout_min_ms)
 

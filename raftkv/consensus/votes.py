@@ -12,7 +12,7 @@ from raftkv.consensus.messages import PaxosPreVote, Prepare, PreVote, RequestVot
 from raftkv.consensus.types import Entry, Index, RaftLimits
 
 
-def select_entries_to_send_with_vote(
+def evaluate_candidate_log(
     log: Log, request: PreVote | RequestVote, limits: RaftLimits
 ) -> tuple[Entry, ...] | None:
     """Return None if the vote must be denied, or else the entries to send with it (possibly none).

@@ -40,7 +40,7 @@ _KeyAndModRevision = tuple[str, int]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 # The due timestamp of a paused job. It sorts after all other timestamps.
-_NEVER_STAMP = "never"
+_NEVER_DUE = "never"
 # Small enough that a scheduler completes a batch of claims long before they expire.
 _MAX_BATCH_JOBS = 20
 # Appended to a claimed job, to reserve space for its next run time. Without it, a cluster that is out of
@@ -95,8 +95,8 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         self._ignored_index_entries: set[_KeyAndModRevision] = set()
         # The main loop sleeps until the earlier of these: the first due timestamp when it last read the index
         # (None until it has), and the first one added since then.
-        self._planned_wakeup_stamp: str | None = None
-        self._earliest_added_stamp = _NEVER_STAMP
+        self._planned_wakeup_timestamp: str | None = None
+        self._earliest_added_timestamp = _NEVER_DUE
 
     def start(self, scheduler: BaseScheduler, alias: str) -> None:
         super().start(scheduler, alias)
@@ -118,11 +118,11 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
 
     def get_all_jobs(self) -> list[Job]:
         jobs = filter(None, map(self._try_load_job, self._client.scan(self._jobs_prefix)))
-        return sorted(jobs, key=lambda job: _encode_stamp(job.next_run_time))
+        return sorted(jobs, key=lambda job: _encode_timestamp(job.next_run_time))
 
     def add_job(self, job: Job) -> None:
         state = _get_job_state(job)
-        due_timestamp = _encode_stamp(job.next_run_time)
+        due_timestamp = _encode_timestamp(job.next_run_time)
         if not self._compare_and_set_job(
             job.id, expected_item=None, new_state=state, due_timestamp=due_timestamp
         ):
@@ -145,10 +145,10 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             with suppress(Exception):
                 stored_state = _unpickle_job_state(item) if item else {}
             state = _merge_job_state(stored_state, job)
-            due_timestamp = _encode_stamp(state["next_run_time"])
+            due_timestamp = _encode_timestamp(state["next_run_time"])
             # Keep the stored due time unless the job is rescheduled, to preserve any active claim.
-            if item and stored_state and due_timestamp == _encode_stamp(stored_state["next_run_time"]):
-                due_timestamp = _read_due_stamp(item)
+            if item and stored_state and due_timestamp == _encode_timestamp(stored_state["next_run_time"]):
+                due_timestamp = _read_due_timestamp(item)
             if self._compare_and_set_job(job.id, item, state, due_timestamp):
                 return
 
@@ -174,11 +174,11 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         abandon_claims_at = started_at + self._takeover_delay * _ABANDON_CLAIMS_FRACTION
         claimed_jobs: list[_LoadedJob] = []
         try:
-            for due_timestamp, job_id, entry in self._iter_candidate_index_entries():
+            for due_timestamp, job_id, entry in self._iter_index_by_due_time():
                 is_batch_complete = (
                     len(claimed_jobs) == _MAX_BATCH_JOBS or datetime.now(UTC) > stop_claiming_at
                 )
-                is_due = due_timestamp <= _encode_stamp(now)
+                is_due = due_timestamp <= _encode_timestamp(now)
                 if not is_due or (claimed_jobs and is_batch_complete):
                     break
                 job = self._try_claim_job(
@@ -203,16 +203,16 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
     def get_next_run_time(self) -> datetime | None:
         self._claimed_jobs.clear()
         # While the index is being read, ``_on_index_change`` may lower this again from another thread.
-        self._earliest_added_stamp = _NEVER_STAMP
+        self._earliest_added_timestamp = _NEVER_DUE
         try:
-            due_timestamps = (timestamp for timestamp, _, _ in self._iter_candidate_index_entries())
-            first_due_timestamp = next(due_timestamps, _NEVER_STAMP)
+            due_timestamps = (timestamp for timestamp, _, _ in self._iter_index_by_due_time())
+            first_due_timestamp = next(due_timestamps, _NEVER_DUE)
         except raftkv.RaftkvError as error:
             # NB: Raising would kill the scheduler's thread.
             logger.warning("Can't read when the next job is due, and will try again: %s", error)
             return datetime.now(UTC) + _RETRY_DELAY
-        self._planned_wakeup_stamp = first_due_timestamp
-        return _decode_stamp(min(first_due_timestamp, self._earliest_added_stamp))
+        self._planned_wakeup_timestamp = first_due_timestamp
+        return _decode_timestamp(min(first_due_timestamp, self._earliest_added_timestamp))
 
     def _try_claim_job(
         self, job_id: str, due_timestamp: str, index_entry: raftkv.Item, claim_expires_at: datetime
@@ -221,19 +221,19 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         job_item = self._client.get(self._jobs_prefix + job_id)
         job = None
         # The index entry is stale if the job has since been removed, rescheduled or claimed.
-        if job_item and _read_due_stamp(job_item) == due_timestamp:
+        if job_item and _read_due_timestamp(job_item) == due_timestamp:
             job = self._try_load_job(job_item)
         if job is None or not self._can_submit_to_executor(job):
             self._ignored_index_entries.add((index_entry.key, index_entry.mod_revision))
             return None
         try:
-            if self._skip_runs_before_restore(job, job_item, index_entry):
+            if self._skip_runs_predating_restore(job, job_item, index_entry):
                 return None
             is_claimed = self._compare_and_set_job(
                 job_id,
                 expected_item=job_item,
                 new_state=job.original_state,
-                due_timestamp=_encode_stamp(claim_expires_at),
+                due_timestamp=_encode_timestamp(claim_expires_at),
                 padding=_CLAIM_PADDING,
             )
         except raftkv.TooLarge as error:
@@ -242,7 +242,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             return None
         return job if is_claimed else None
 
-    def _skip_runs_before_restore(
+    def _skip_runs_predating_restore(
         self, job: _LoadedJob, job_item: raftkv.Item | None, index_entry: raftkv.Item
     ) -> bool:
         """Skip the runs that were due between a backup and its restore. Return whether any were skipped.
@@ -284,7 +284,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
 
         # A job without further runs is paused instead of removed, so that it can still be run by hand.
         new_state = job.original_state | {"next_run_time": next_run_time}
-        self._compare_and_set_job(job.id, job_item, new_state, _encode_stamp(next_run_time))
+        self._compare_and_set_job(job.id, job_item, new_state, _encode_timestamp(next_run_time))
         return True
 
     def _can_submit_to_executor(self, job: Job) -> bool:
@@ -301,16 +301,16 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
 
     def _complete_claim(self, job_id: str, next_run_time: datetime | None) -> None:
         """Complete a claim by storing the next run time, or removing the job if it has none. Never raises."""
-        run_timestamp = _encode_stamp(self._claimed_jobs.pop(job_id).original_state["next_run_time"])
+        run_timestamp = _encode_timestamp(self._claimed_jobs.pop(job_id).original_state["next_run_time"])
         try:
             while item := self._client.get(self._jobs_prefix + job_id):
                 state = _unpickle_job_state(item)
                 # Another process has paused or rescheduled the job, or has taken over and completed the run.
-                if _encode_stamp(state["next_run_time"]) != run_timestamp:
+                if _encode_timestamp(state["next_run_time"]) != run_timestamp:
                     break
                 state["next_run_time"] = next_run_time
                 new_state = state if next_run_time else None
-                if self._compare_and_set_job(job_id, item, new_state, _encode_stamp(next_run_time)):
+                if self._compare_and_set_job(job_id, item, new_state, _encode_timestamp(next_run_time)):
                     break
         except Exception as error:
             # NB: Raising would kill the scheduler's thread.
@@ -329,8 +329,8 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         if added:
             first_key, _ = min(added)
             due_timestamp, _ = self._parse_index_key(first_key)
-            self._earliest_added_stamp = min(self._earliest_added_stamp, due_timestamp)
-            planned_wakeup = self._planned_wakeup_stamp
+            self._earliest_added_timestamp = min(self._earliest_added_timestamp, due_timestamp)
+            planned_wakeup = self._planned_wakeup_timestamp
             if planned_wakeup is not None and due_timestamp < planned_wakeup and self._scheduler.running:
                 self._scheduler.wakeup()
 
@@ -338,12 +338,12 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         due_timestamp, _, job_id = key.removeprefix(self._index_prefix).partition("/")
         return due_timestamp, job_id
 
-    def _iter_candidate_index_entries(self) -> Iterator[tuple[str, str, raftkv.Item]]:
+    def _iter_index_by_due_time(self) -> Iterator[tuple[str, str, raftkv.Item]]:
         """Yield ``(due_timestamp, job_id, entry)`` for each entry that isn't ignored, earliest first."""
         start_key = self._index_prefix
         while True:
             page = self._client.page(
-                start=start_key, end=self._index_prefix + _NEVER_STAMP, limit=_MAX_BATCH_JOBS
+                start=start_key, end=self._index_prefix + _NEVER_DUE, limit=_MAX_BATCH_JOBS
             )
             for entry in page.items:
                 if (entry.key, entry.mod_revision) not in self._ignored_index_entries:
@@ -365,7 +365,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         job_id: str,
         expected_item: raftkv.Item | None,
         new_state: JobState | None,
-        due_timestamp: str = _NEVER_STAMP,
+        due_timestamp: str = _NEVER_DUE,
         padding: bytes = b"",
     ) -> bool:
         """Update a job and its index entry if the job is still ``expected_item``. Return whether it was.
@@ -378,10 +378,10 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             txn.when(raftkv.absent(key))
         else:
             txn.when(raftkv.ModRevision(key) == expected_item.mod_revision)
-            old_timestamp = _read_due_stamp(expected_item)
-            if old_timestamp not in (due_timestamp, _NEVER_STAMP):
+            old_timestamp = _read_due_timestamp(expected_item)
+            if old_timestamp not in (due_timestamp, _NEVER_DUE):
                 txn.then(raftkv.Delete(f"{self._index_prefix}{old_timestamp}/{job_id}"))
-        if due_timestamp != _NEVER_STAMP:
+        if due_timestamp != _NEVER_DUE:
             txn.then(raftkv.Put(f"{self._index_prefix}{due_timestamp}/{job_id}", b""))
         if new_state is None:
             txn.then(raftkv.Delete(key))
@@ -459,20 +459,20 @@ def _is_first_run_set_by_trigger(job: Job) -> bool:
     )
 
 
-def _encode_stamp(time: datetime | None) -> str:
+def _encode_timestamp(time: datetime | None) -> str:
     """Encode a time as 18 digits of Unix microseconds, so that the strings sort chronologically."""
     if time is None:
-        return _NEVER_STAMP
+        return _NEVER_DUE
     # Use integer division, because a float would lose precision.
     microseconds = (time - _EPOCH) // timedelta(microseconds=1)
     return f"{max(0, microseconds):018d}"
 
 
-def _decode_stamp(timestamp: str) -> datetime | None:
-    return None if timestamp == _NEVER_STAMP else _EPOCH + timedelta(microseconds=int(timestamp))
+def _decode_timestamp(timestamp: str) -> datetime | None:
+    return None if timestamp == _NEVER_DUE else _EPOCH + timedelta(microseconds=int(timestamp))
 
 
-def _read_due_stamp(item: raftkv.Item) -> str:
+def _read_due_timestamp(item: raftkv.Item) -> str:
     """Return a stored job's due timestamp, which is the first line of its value."""
     return item.value.partition(b"\n")[0].decode()
 

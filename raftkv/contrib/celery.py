@@ -40,7 +40,7 @@ _SKIPPED_AFTER_RESTORE_WARNING = (
 )
 
 
-class _DueCheckResult(NamedTuple):
+class _ScheduleStatus(NamedTuple):
     is_due: bool
     # None if the schedule gives no time, or can't be evaluated.
     next_check_in_s: float | None
@@ -93,7 +93,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             for key, item in items.items():
                 items_by_directory[key.rpartition("/")[0]].append(item)
             for entry in list(self.schedule.values()):
-                unsent_markers = items_by_directory[self._marker_directory(entry)]
+                unsent_markers = items_by_directory[self._unsent_runs_directory(entry)]
                 self._take_over_unsent_runs(entry, unsent_markers)
                 last_run = items.get(self._last_run_key(entry))
                 check_delays_s.append(self._claim_and_send_if_due(entry, last_run, unsent_markers))
@@ -117,7 +117,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
     def _last_run_key(self, entry: ScheduleEntry) -> str:
         return f"{self._prefix}last/{_encode_entry_name(entry)}"
 
-    def _marker_directory(self, entry: ScheduleEntry) -> str:
+    def _unsent_runs_directory(self, entry: ScheduleEntry) -> str:
         return f"{self._prefix}unsent/{_encode_entry_name(entry)}"
 
     def _wait_for_broker(self) -> None:
@@ -143,7 +143,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             if self._skip_runs_before_restore(entry, last_run, now):
                 return _CHECK_IMMEDIATELY_S
             run_number = entry.total_run_count + 1
-            marker_key = f"{self._marker_directory(entry)}/{run_number}"
+            marker_key = f"{self._unsent_runs_directory(entry)}/{run_number}"
             task_id = entry.options.get("task_id") or str(uuid4())
             is_claimed = self._put_if_unchanged(
                 last_run,
@@ -189,7 +189,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
 
     def _evaluate_schedule_at(
         self, entry: ScheduleEntry, last_run_at: datetime, now: datetime
-    ) -> _DueCheckResult:
+    ) -> _ScheduleStatus:
         """Set ``entry.last_run_at``, and evaluate the schedule at ``now`` instead of this host's time."""
         schedule = entry.schedule
         # A crontab schedule reads the hour fields of both times, so they must be in its time zone.
@@ -208,10 +208,10 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         except Exception:
             # Like Celery 5.7's scheduler, continue with the other entries.
             logger.exception("Can't calculate the next run of %s. Correct its schedule", entry.name)
-            return _DueCheckResult(is_due=False, next_check_in_s=None)
+            return _ScheduleStatus(is_due=False, next_check_in_s=None)
         finally:
             schedule.nowfun = original_nowfun
-        return _DueCheckResult(is_due, next_check_in_s)
+        return _ScheduleStatus(is_due, next_check_in_s)
 
     def _take_over_unsent_runs(self, entry: ScheduleEntry, markers: list[raftkv.Item]) -> None:
         """Coalesce the entry's expired markers into one run, and send it."""

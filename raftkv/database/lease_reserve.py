@@ -17,7 +17,7 @@ from raftkv.state_machine.commands.operations import Put, Txn
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.fair_share import NO_USER
 from raftkv.state_machine.store.lease import MAX_LEASES
-from raftkv.state_machine.store.row import FIRST_KEY, unpack_lease_id
+from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, unpack_lease_id
 
 RESERVED_LEASES = 20_000
 
@@ -35,8 +35,8 @@ class TtlLeaseLimiter:
         """Return the maximum number of client keys that gain a TTL, and thus a lease, from ``command``."""
         match command:
             case Put():
-                # Keys below ``FIRST_KEY`` are internal, such as lock entries, and may use the reserve.
-                if command.ttl_ms and command.key >= FIRST_KEY and not self._has_ttl(command.key):
+                # Keys below ``FIRST_CLIENT_KEY`` are internal, such as lock entries, and may use the reserve.
+                if command.ttl_ms and command.key >= FIRST_CLIENT_KEY and not self._has_ttl(command.key):
                     return 1
                 return 0
             case Txn():
@@ -76,7 +76,7 @@ class TtlLeaseLimiter:
         )
 
     @contextmanager
-    def track_pending(self, new_lease_count: int) -> Iterator[None]:
+    def track_pending_leases(self, new_lease_count: int) -> Iterator[None]:
         """Count the new leases as in use for the duration of the ``with`` block."""
         self._pending_lease_count += new_lease_count
         try:

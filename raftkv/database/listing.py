@@ -19,14 +19,14 @@ from raftkv.database.consistency import make_compacted_error
 from raftkv.database.large_requests import ARCHIVE_READ_BYTES, yield_to_event_loop
 from raftkv.errors import RevisionCompacted
 from raftkv.state_machine.store.history import CompactedError
-from raftkv.state_machine.store.range_reader import ListingPage, RangeReader, extract_folder
-from raftkv.state_machine.store.row import FIRST_KEY, Item, has_lease
+from raftkv.state_machine.store.range_reader import ListingPage, RangeReader, extract_folder_prefix
+from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, Item, has_lease
 from raftkv.state_machine.store.store import Store, prefix_end
 
 __all__ = [
     "ListingPage",
     "RangeView",
-    "extract_folder",
+    "extract_folder_prefix",
     "get_item_at_revision",
     "merge_listings",
     "oldest_readable_revision",
@@ -64,8 +64,8 @@ class RangeView:
         self._hidden_key_filter = hidden_key_filter
         self._start = start
         self._end = end
-        # The archive isn't used for internal keys, which sort below ``FIRST_KEY``.
-        self._archive = archive if start >= FIRST_KEY else None
+        # The archive isn't used for internal keys, which sort below ``FIRST_CLIENT_KEY``.
+        self._archive = archive if start >= FIRST_CLIENT_KEY else None
         self._memory_reader = RangeReader(store, revision, start, end, hidden_key_filter)
 
     @property
@@ -75,16 +75,16 @@ class RangeView:
 
     async def count(self) -> int:
         """Return the number of keys in the range."""
-        if self._hidden_key_filter is None and await self._try_catch_up_memory_reader():
+        if self._hidden_key_filter is None and await self._try_refresh_memory_reader():
             return self._memory_reader.count()
 
         # Slow path, needed only during a shard move or when reading from the archive.
         count = 0
         resume_key = None
         while True:
-            page = await self.read_page(_ITEMS_PER_STEP, bound=resume_key, keys_only=True)
+            page = await self.read_page(_ITEMS_PER_STEP, resume_key=resume_key, keys_only=True)
             count += len(page.items)
-            if (resume_key := page.next_bound) is None:
+            if (resume_key := page.resume_key) is None:
                 return count
             await yield_to_event_loop()
 
@@ -92,7 +92,7 @@ class RangeView:
         self,
         limit: int | None,
         *,
-        bound: bytes | None = None,
+        resume_key: bytes | None = None,
         reverse: bool = False,
         delimiter: bytes = b"",
         prefix: bytes = b"",
@@ -101,7 +101,7 @@ class RangeView:
     ) -> ListingPage:
         """Return up to ``limit`` items and folders (common prefixes, as in S3), or all if it is None.
 
-        ``bound`` comes from the previous page. In the range ``[a, z)``, resuming at ``m`` reads ``[m, z)``,
+        ``resume_key`` comes from the previous page. In the range ``[a, z)``, resuming at ``m`` reads ``[m, z)``,
         or ``[a, m)`` in reverse.
         """
         items: list[tuple[bytes, Item]] = []
@@ -111,9 +111,9 @@ class RangeView:
             step_limit = _FOLDERS_PER_STEP if delimiter else _ITEMS_PER_STEP
             if limit is not None:
                 step_limit = min(step_limit, limit - len(items) - len(folders))
-            step = await self._read_partial_page(
+            step = await self._read_page_step(
                 step_limit,
-                bound=bound,
+                resume_key=resume_key,
                 reverse=reverse,
                 delimiter=delimiter,
                 prefix=prefix,
@@ -123,32 +123,32 @@ class RangeView:
             items += step.items
             folders += step.folders
             size_bytes += step.size_bytes
-            bound = step.next_bound
+            resume_key = step.resume_key
             reached_limit = len(items) + len(folders) == limit
             # Unless it was interrupted or the range ended, a step is short because the next item didn't fit.
             is_short_step = len(step.items) + len(step.folders) < step_limit
             is_page_full = reached_limit or size_bytes == max_bytes or is_short_step
-            if bound is None or (is_page_full and not step.hit_skip_limit):
-                return ListingPage(items, folders, bound, size_bytes)
+            if resume_key is None or (is_page_full and not step.is_interrupted):
+                return ListingPage(items, folders, resume_key, size_bytes)
             await yield_to_event_loop()
 
     async def read_rows(
-        self, limit: int, bound: bytes | None, *, reverse: bool
+        self, limit: int, resume_key: bytes | None, *, reverse: bool
     ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
         """Return up to ``limit`` (key, encoded item) pairs, and the resume key (None at the end)."""
-        if await self._try_catch_up_memory_reader():
-            return self._memory_reader.read_rows(limit, bound, reverse=reverse)
-        start, end = self._range_after_bound(bound, reverse=reverse)
+        if await self._try_refresh_memory_reader():
+            return self._memory_reader.read_rows(limit, resume_key, reverse=reverse)
+        start, end = self._remaining_range(resume_key, reverse=reverse)
         reader, key_after_reader = await self._open_archive_reader(start, end, limit, reverse=reverse)
-        rows, next_resume_key = reader.read_rows(limit, bound=None, reverse=reverse)
+        rows, next_resume_key = reader.read_rows(limit, resume_key=None, reverse=reverse)
         return rows, next_resume_key or key_after_reader
 
-    def _range_after_bound(self, resume_key: bytes | None, *, reverse: bool) -> tuple[bytes, bytes | None]:
+    def _remaining_range(self, resume_key: bytes | None, *, reverse: bool) -> tuple[bytes, bytes | None]:
         if resume_key is None:
             return self._start, self._end
         return (self._start, resume_key) if reverse else (resume_key, self._end)
 
-    async def _try_catch_up_memory_reader(self) -> bool:
+    async def _try_refresh_memory_reader(self) -> bool:
         """Update the in-memory reader with the changes since the last step, and return whether it is usable.
 
         False means that the changes are no longer in memory, so the caller must read from the archive.
@@ -161,26 +161,26 @@ class RangeView:
         self._check_ownership()
         return True
 
-    async def _read_partial_page(
-        self, limit: int, *, bound: bytes | None, reverse: bool, **options: Any
+    async def _read_page_step(
+        self, limit: int, *, resume_key: bytes | None, reverse: bool, **options: Any
     ) -> ListingPage:
         """Perform one step of ``read_page``, from memory if possible, and otherwise from the archive."""
-        if await self._try_catch_up_memory_reader():
-            return self._memory_reader.read_page(limit, bound=bound, reverse=reverse, **options)
-        start, end = self._range_after_bound(bound, reverse=reverse)
+        if await self._try_refresh_memory_reader():
+            return self._memory_reader.read_page(limit, resume_key=resume_key, reverse=reverse, **options)
+        start, end = self._remaining_range(resume_key, reverse=reverse)
         # Cover one extra key, to learn whether the range has more.
         reader, key_after_reader = await self._open_archive_reader(
             start, end, min(_ITEMS_PER_STEP, limit + 1), reverse=reverse
         )
-        step = reader.read_page(limit, bound=end if reverse else start, reverse=reverse, **options)
-        if step.next_bound is not None or key_after_reader is None:
+        step = reader.read_page(limit, resume_key=end if reverse else start, reverse=reverse, **options)
+        if step.resume_key is not None or key_after_reader is None:
             return step
 
         # The reader's keys are exhausted, but the range continues. The last folder may continue too, so skip
         # the rest of it, or it would be listed twice.
         if step.folders:
-            key_after_reader = _advance_bound_past_folder(key_after_reader, step.folders[-1], reverse=reverse)
-        return replace(step, next_bound=key_after_reader, hit_skip_limit=key_after_reader is not None)
+            key_after_reader = _skip_past_folder(key_after_reader, step.folders[-1], reverse=reverse)
+        return replace(step, resume_key=key_after_reader, is_interrupted=key_after_reader is not None)
 
     async def _open_archive_reader(
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool
@@ -202,20 +202,20 @@ class RangeView:
             # Limit this step to ``max_keys`` current keys. Some may not have existed at ``self.revision``, so
             # a tiny ``limit`` is raised, to avoid a separate archive read for each of them.
             max_keys = max(limit, _FOLDERS_PER_STEP)
-            resume_key = _find_bound_after_first_keys(store, start, end, max_keys, reverse=reverse)
-            step_start, step_end = _range_before_bound(start, end, resume_key, reverse=reverse)
+            resume_key = _find_resume_key(store, start, end, max_keys, reverse=reverse)
+            step_start, step_end = _truncate_range(start, end, resume_key, reverse=reverse)
             archived = await archive.read_range_at(
                 step_start, step_end, self.revision, max_keys, reverse=reverse
             )
-            if archived.unknown_keys:
-                raise make_versions_removed_error(archived.unknown_keys[0])
+            if archived.unavailable_keys:
+                raise make_versions_removed_error(archived.unavailable_keys[0])
 
             # Shorten the step further if the archive's page ends earlier.
             resume_key = archived.next_key or resume_key
-            step_start, step_end = _range_before_bound(start, end, resume_key, reverse=reverse)
+            step_start, step_end = _truncate_range(start, end, resume_key, reverse=reverse)
             _raise_if_archive_gap_affects_range(archived, step_start, step_end, current_row)
             reader = RangeReader(store, current_revision, step_start, step_end, self._hidden_key_filter)
-            reader.override_rows(
+            reader.preload_old_rows(
                 (record.key, record.old) for record in archived.records if not self._is_hidden(record.key)
             )
             try:
@@ -235,7 +235,7 @@ def _is_single_key_range(start: bytes, end: bytes | None) -> bool:
     return end == start + _NEXT_KEY_SUFFIX
 
 
-def _find_bound_after_first_keys(
+def _find_resume_key(
     store: Store, start: bytes, end: bytes | None, key_count: int, *, reverse: bool
 ) -> bytes | None:
     """Return where to resume after a range's first ``key_count`` current keys, or None if it has no more."""
@@ -246,7 +246,7 @@ def _find_bound_after_first_keys(
     return next_key + _NEXT_KEY_SUFFIX if reverse else next_key
 
 
-def _range_before_bound(
+def _truncate_range(
     start: bytes, end: bytes | None, resume_key: bytes | None, *, reverse: bool
 ) -> tuple[bytes, bytes | None]:
     """Return the part of ``[start, end)`` that is listed before ``resume_key`` is reached."""
@@ -255,7 +255,7 @@ def _range_before_bound(
     return (resume_key, end) if reverse else (start, resume_key)
 
 
-def _advance_bound_past_folder(resume_key: bytes, folder: bytes, *, reverse: bool) -> bytes | None:
+def _skip_past_folder(resume_key: bytes, folder: bytes, *, reverse: bool) -> bytes | None:
     """Return ``resume_key``, moved past ``folder`` if needed, or None if no key can follow the folder."""
     if reverse:
         return min(resume_key, folder)
@@ -320,7 +320,7 @@ def merge_listings(
     if len(parts) == 1:
         return parts[0]
     # The merged page must not extend past the point where any group's page was truncated.
-    resume_keys = (part.next_bound for part in parts if part.next_bound is not None)
+    resume_keys = (part.resume_key for part in parts if part.resume_key is not None)
     resume_key = max(resume_keys, default=None) if reverse else min(resume_keys, default=None)
     # Folders map to None. The dict deduplicates folders that have keys in several groups.
     elements: dict[bytes, Item | None] = {folder: None for part in parts for folder in part.folders}
@@ -337,7 +337,7 @@ def merge_listings(
         # The first element is returned regardless of its size.
         if len(merged) == limit or (merged and exceeds_max_bytes):
             last_name, last_item = merged[-1]
-            resume_key = _make_bound_after(last_name, is_folder=last_item is None, reverse=reverse)
+            resume_key = _resume_key_after(last_name, is_folder=last_item is None, reverse=reverse)
             break
         merged.append((name, item))
         size_bytes += element_bytes
@@ -346,7 +346,7 @@ def merge_listings(
     return ListingPage(items, folders, resume_key, size_bytes)
 
 
-def _make_bound_after(name: bytes, *, is_folder: bool, reverse: bool) -> bytes | None:
+def _resume_key_after(name: bytes, *, is_folder: bool, reverse: bool) -> bytes | None:
     """Return the key at which a listing resumes after the key or folder ``name``."""
     if reverse:
         return name

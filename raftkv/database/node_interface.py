@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 from raftkv.base.metrics import NodeMetrics
 from raftkv.consensus.types import Index, MembershipChange, NodeId, Term
-from raftkv.database.status import BriefStatus, NodeStatus
+from raftkv.database.status import DashboardStatus, NodeStatus
 from raftkv.errors import NoQuorum
 from raftkv.replica.interfaces import PeerView
 
@@ -172,7 +172,7 @@ class UnprivilegedNode(Protocol):
         ...
 
     @property
-    def members_checksum(self) -> str:
+    def member_urls_checksum(self) -> str:
         """A checksum of all members' URLs. It lags slightly behind ``peers``."""
         ...
 
@@ -230,7 +230,7 @@ class NodeInterface(UnprivilegedNode, Protocol):
         """Return this node's status for ``GET /v1/status`` (JSON types only)."""
         ...
 
-    def brief_status(self) -> BriefStatus:
+    def brief_status(self) -> DashboardStatus:
         """Return the part of ``status`` that the dashboard shows."""
         ...
 

@@ -177,7 +177,7 @@ class QuotaExemptionPolicy:
                 if existing_bytes:
                     freed_bytes_by_key[operation.key] = existing_bytes
         freed_keys = frozenset(freed_bytes_by_key)
-        freed_overhead_bytes = self._counted_overhead_bytes(KEY_OVERHEAD_BYTES) * len(freed_keys)
+        freed_overhead_bytes = self._overhead_charged_to_quota(KEY_OVERHEAD_BYTES) * len(freed_keys)
         freed_bytes = sum(freed_bytes_by_key.values()) + freed_overhead_bytes
 
         growth_bytes = self._estimate_stored_bytes(txn) - freed_bytes
@@ -218,10 +218,10 @@ class QuotaExemptionPolicy:
 
     def _estimate_stored_bytes(self, command: RequestCommand) -> int:
         """Estimate the bytes that all branches of ``command`` store, ignoring any data that they replace."""
-        key_overhead = self._counted_overhead_bytes(KEY_OVERHEAD_BYTES)
+        key_overhead = self._overhead_charged_to_quota(KEY_OVERHEAD_BYTES)
         match command:
             case Put(key=key, value=value, content_type=content_type, lease=lease, ttl_ms=ttl_ms):
-                lease_bytes = self._counted_overhead_bytes(LEASE_OVERHEAD_BYTES) if ttl_ms else 0
+                lease_bytes = self._overhead_charged_to_quota(LEASE_OVERHEAD_BYTES) if ttl_ms else 0
                 row_bytes = _estimate_row_bytes(key, value, content_type, is_leased=bool(lease or ttl_ms))
                 return row_bytes + key_overhead + lease_bytes
             case Increment():
@@ -242,7 +242,7 @@ class QuotaExemptionPolicy:
             case BatchCommand():
                 return sum(map(self._estimate_stored_bytes, command.commands))
             case GrantLease() | EtcdEnvelope(EtcdGrant()):
-                return self._counted_overhead_bytes(LEASE_OVERHEAD_BYTES)
+                return self._overhead_charged_to_quota(LEASE_OVERHEAD_BYTES)
             case Get() | GetRange() | Delete() | DeleteRange() | PurgeKeyHistory() | Compact():
                 return 0
             case KeepAlive() | RevokeLease() | Tick() | CustomCommand() | EtcdEnvelope():
@@ -253,7 +253,7 @@ class QuotaExemptionPolicy:
     def _existing_row_bytes(self, key: bytes) -> int:
         return 0 if (row := self._store.get_row(key)) is None else len(key) + len(row)
 
-    def _counted_overhead_bytes(self, size_bytes: int) -> int:
+    def _overhead_charged_to_quota(self, size_bytes: int) -> int:
         """Return how much of ``size_bytes`` of Python object overhead counts towards the quota."""
         is_quota_based_on_memory = self._quota.limiting_member is not None
         return size_bytes if is_quota_based_on_memory else 0

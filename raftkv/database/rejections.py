@@ -77,7 +77,7 @@ def make_condition_error(
     )
 
 
-def add_condition_detail(error: RaftkvError, command: object) -> RaftkvError:
+def with_condition_detail(error: RaftkvError, command: object) -> RaftkvError:
     """Return ``error`` with a description of the unmet condition of ``command``, if it has one.
 
     The state machine's result doesn't include the condition, so it has to be taken from the command.
@@ -109,7 +109,7 @@ def encode_text_or_base64(field_name: str, data: bytes) -> dict[str, Any]:
     A large value also uses base64 if at least a quarter of it is control characters, such as NUL bytes. JSON
     escapes each such character as six bytes, which takes 40 ms per MiB.
     """
-    if len(data) <= ALWAYS_TEXT_BYTES or _has_few_control_chars(data):
+    if len(data) <= ALWAYS_TEXT_BYTES or _is_mostly_printable(data):
         try:
             return {field_name: data.decode()}
         except UnicodeDecodeError:
@@ -117,6 +117,6 @@ def encode_text_or_base64(field_name: str, data: bytes) -> dict[str, Any]:
     return {f"{field_name}_base64": b64encode(data).decode()}
 
 
-def _has_few_control_chars(data: bytes) -> bool:
+def _is_mostly_printable(data: bytes) -> bool:
     without_control_chars = data.translate(None, _CONTROL_CHARS)
     return len(without_control_chars) > len(data) * 3 // 4

@@ -43,7 +43,7 @@ class LogStallReport(TypedDict):
     log_stuck: bool
 
 
-class MemoryReport(TypedDict, total=False):
+class LogMemoryReport(TypedDict, total=False):
     """Memory pressure caused by the log. Fields are omitted if false."""
 
     # The node's log has reached its memory limit, and a snapshot is in progress.
@@ -78,7 +78,7 @@ class StatusReportForPeers(
     DiskSpaceReport,
     ChecksumReport,
     LogStallReport,
-    MemoryReport,
+    LogMemoryReport,
     VersionReport,
     MembershipReport,
     InternalUrlReport,
@@ -149,7 +149,7 @@ class HealthIndicators(DiskSpaceReport, MemoryStatus):
 # -- the whole status ----------------------------------------------------------------------------------------
 
 
-class BriefStatus(StatusReportForPeers, HealthIndicators):
+class DashboardStatus(StatusReportForPeers, HealthIndicators):
     """The part of the status that the dashboard shows."""
 
     # "raft" or "paxos".
@@ -162,7 +162,7 @@ class BriefStatus(StatusReportForPeers, HealthIndicators):
     disk_slow: bool
 
 
-class LinkStatus(TypedDict):
+class PeerConnectionStatus(TypedDict):
     connected: bool
     url: str | None
 
@@ -212,7 +212,7 @@ class ClockStatus(TypedDict, total=False):
     wall_ms: int | None
 
 
-class NodeStatus(BriefStatus, ClockStatus, LeaderStatus):
+class NodeStatus(DashboardStatus, ClockStatus, LeaderStatus):
     """The state of a node that belongs to a cluster."""
 
     # A Unix time, or None without certificates.
@@ -228,7 +228,7 @@ class NodeStatus(BriefStatus, ClockStatus, LeaderStatus):
     uptime_s: float
     # The number of pending requests, by kind.
     waiting: dict[str, int]
-    links: dict[NodeId, LinkStatus]
+    links: dict[NodeId, PeerConnectionStatus]
     dropped_messages: dict[NodeId, int]
     log: LogStatus
     # Untyped, because the node itself reads none of its fields.

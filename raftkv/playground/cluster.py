@@ -19,7 +19,7 @@ import aiohttp
 
 from raftkv.launcher import NodeProcess, kill_all
 from raftkv.playground.load import WriteLoadGenerator
-from raftkv.playground.relays import TcpRelay, route_through_new_relays
+from raftkv.playground.relays import TcpRelay, install_relays
 
 T = TypeVar("T")
 
@@ -75,8 +75,8 @@ class PlaygroundCluster:
         ``raftkv serve``.
         """
         await self.stop()
-        nodes = self._prepare_nodes("g1", node_count, self._first_node_port)
-        self._relays = route_through_new_relays(nodes)
+        nodes = self._create_unstarted_nodes("g1", node_count, self._first_node_port)
+        self._relays = install_relays(nodes)
         for relay in self._relays:
             await relay.open()
         self.nodes = {node.name: node for node in nodes}
@@ -91,13 +91,15 @@ class PlaygroundCluster:
 
     async def start_second_group(self, node_count: int) -> list[NodeProcess]:
         """Start a second cluster, which can join the first as a group of a sharded store."""
-        self._second_group = self._prepare_nodes("g2", node_count, self._first_node_port + len(self.nodes))
+        self._second_group = self._create_unstarted_nodes(
+            "g2", node_count, self._first_node_port + len(self.nodes)
+        )
         for node in self._second_group:
             node.start()
         await self._wait_for_leader_among(self._second_group)
         return self._second_group
 
-    def _prepare_nodes(self, group: str, node_count: int, first_port: int) -> list[NodeProcess]:
+    def _create_unstarted_nodes(self, group: str, node_count: int, first_port: int) -> list[NodeProcess]:
         (self._directory / group).mkdir(parents=True)
         options = ["--min-free-disk=1000000", *(f"--allow-origin={origin}" for origin in self._page_origins)]
         nodes = NodeProcess.plan_cluster(
@@ -141,7 +143,7 @@ class PlaygroundCluster:
             "run": self._run_id,
             "nodes": nodes,
             "cuts": cuts,
-            "load": self.load_generator.get_state(),
+            "load": self.load_generator.get_status(),
             "scene": self.scene,
         }
 

@@ -32,7 +32,7 @@ class WriteLoadGenerator:
         # The latest result of ``verify_writes``, as JSON for the web page.
         self._last_verification: dict[str, Any] | None = None
 
-    def get_state(self) -> dict[str, Any]:
+    def get_status(self) -> dict[str, Any]:
         counts = {outcome: len(keys) for outcome, keys in self.keys_by_outcome.items()}
         return {**counts, "is_running": self._task is not None, "check": self._last_verification}
 

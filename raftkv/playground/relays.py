@@ -19,7 +19,7 @@ from typing import Protocol
 from raftkv.launcher import HOST, NodeProcess, reserve_ports
 
 
-class RelayedPeer(Protocol):
+class RelayEndpoint(Protocol):
     """What a relay needs to know about each of its two ends: a node, or a host that runs nodes."""
 
     @property
@@ -35,7 +35,7 @@ class TcpRelay:
     Either call ``open`` to listen on ``port``, or accept connections elsewhere and pass them to ``forward``.
     """
 
-    def __init__(self, source: RelayedPeer, target: RelayedPeer, port: int = 0) -> None:
+    def __init__(self, source: RelayEndpoint, target: RelayEndpoint, port: int = 0) -> None:
         self.source = source
         self.target = target
         self.port = port
@@ -71,7 +71,7 @@ class TcpRelay:
         """Hold back all data in both directions until ``heal`` is called."""
         self._unblocked_event.clear()
 
-    def abort_and_reject_connections(self, peer: RelayedPeer) -> None:
+    def abort_and_reject_connections(self, peer: RelayEndpoint) -> None:
         """Abort the connections on ``peer``'s side and reject new ones. The other peer isn't notified."""
         self.block()
         self._is_rejecting = True
@@ -109,7 +109,7 @@ class TcpRelay:
             self._tasks.discard(task)
 
     async def _forward_stream(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, receiver: RelayedPeer
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, receiver: RelayEndpoint
     ) -> None:
         """Forward one direction of a connection. While the relay is blocked, EOF is held back like data."""
         while True:
@@ -127,14 +127,14 @@ class TcpRelay:
             with contextlib.suppress(ConnectionError):
                 await writer.drain()
 
-    def reserve_bandwidth(self, size_bytes: int, receiver: RelayedPeer, now_s: float) -> float:
+    def reserve_bandwidth(self, size_bytes: int, receiver: RelayEndpoint, now_s: float) -> float:
         """Reserve the link to ``receiver``. Return the seconds until this and earlier data has arrived."""
         start_at_s = max(now_s, self._busy_until_s[receiver.name])
         self._busy_until_s[receiver.name] = start_at_s + size_bytes / self.bytes_per_s
         return self._busy_until_s[receiver.name] - now_s
 
 
-def route_through_new_relays(nodes: Sequence[NodeProcess]) -> list[TcpRelay]:
+def install_relays(nodes: Sequence[NodeProcess]) -> list[TcpRelay]:
     """Create an unopened relay for each ordered pair of nodes, and configure the nodes to use the relays."""
     pairs = [(source, target) for source in nodes for target in nodes if source is not target]
     ports = reserve_ports(len(pairs))

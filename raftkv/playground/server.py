@@ -23,7 +23,7 @@ from raftkv.launcher import HOST
 from raftkv.playground.cluster import DISK_FAULTS, MAX_NODES, PlaygroundCluster, PlaygroundError
 from raftkv.playground.stories import STORIES, StorySteps
 from raftkv.sim.explain.compare import ALGORITHMS, SCENARIOS, play_scenario
-from raftkv.sim.world.story import Story, decode_stories, encode_stories
+from raftkv.sim.world.story import RecordedTrace, decode_traces, encode_traces
 
 _MAX_TRACE_BYTES = 256 << 20
 
@@ -33,7 +33,7 @@ class PlaygroundSettings(NamedTuple):
     port: int
     node_count: int
     consensus: str
-    traces: Sequence[Story] = ()
+    traces: Sequence[RecordedTrace] = ()
 
     @property
     def origins(self) -> set[str]:
@@ -84,7 +84,7 @@ class _PlaygroundServer:
         comparisons = [
             play_scenario(scenario, algorithm) for scenario in SCENARIOS.values() for algorithm in ALGORITHMS
         ]
-        self._encoded_traces = encode_stories([*settings.traces, *comparisons])
+        self._encoded_traces = encode_traces([*settings.traces, *comparisons])
         self.application = web.Application(
             middlewares=[self._check_origin_and_convert_errors], client_max_size=_MAX_TRACE_BYTES
         )
@@ -153,8 +153,8 @@ class _PlaygroundServer:
     async def _handle_trace_upload(self, request: web.Request) -> web.Response:
         """Validate an uploaded trace file, and send it back re-encoded for the page."""
         try:
-            traces = await asyncio.to_thread(decode_stories, await request.read())
-            return web.json_response(text=await asyncio.to_thread(encode_stories, traces))
+            traces = await asyncio.to_thread(decode_traces, await request.read())
+            return web.json_response(text=await asyncio.to_thread(encode_traces, traces))
         except ValueError as error:
             raise PlaygroundError(f"this file isn't a recorded trace: {error}") from None
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from raftkv.consensus.types import MAX_ENTRY_BYTES
 from raftkv.replica.pending import ReplicaLimits, Waiter, make_queue_full_error
 from raftkv.state_machine.commands.commands import KEEP_ALIVE_TAG, peek_command_tag
-from raftkv.state_machine.commands.cost import DEFAULT_WORK_LIMIT, postpone_threshold_steps
+from raftkv.state_machine.commands.cost import DEFAULT_WORK_LIMIT, postponement_threshold_steps
 from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.commands.results import PostponedResult
 
@@ -24,7 +24,7 @@ _BATCH_HEADER_RESERVE_BYTES = 1 << 10
 # The room for commands in one log entry. A single command may use all of it.
 MAX_COMMAND_BYTES = MAX_ENTRY_BYTES - _BATCH_HEADER_RESERVE_BYTES
 
-_FULL_BATCH_STEPS = postpone_threshold_steps(DEFAULT_WORK_LIMIT)
+_BATCH_STEP_BUDGET = postponement_threshold_steps(DEFAULT_WORK_LIMIT)
 
 # Maximum size of the MessagePack header that precedes each command in a batch.
 _MAX_COMMAND_HEADER_BYTES = 5
@@ -67,7 +67,7 @@ class CommandQueue:
         if len(self) >= limits.max_waiting_requests or self.size_bytes + size > limits.max_waiting_bytes:
             raise make_queue_full_error()
         command = PendingCommand(ticket, deadline_ms, data, (peek_command_tag(data), size.bit_length()))
-        self._select_queue(command).append(command)
+        self._get_queue_for(command).append(command)
         self.size_bytes += size
 
     def requeue_postponed(self, commands: Sequence[PendingCommand]) -> None:
@@ -77,10 +77,10 @@ class CommandQueue:
         """
         for command in reversed(commands):
             command.was_postponed = True
-            self._select_queue(command).appendleft(command)
+            self._get_queue_for(command).appendleft(command)
             self.size_bytes += len(command.data)
 
-    def _select_queue(self, command: PendingCommand) -> deque[PendingCommand]:
+    def _get_queue_for(self, command: PendingCommand) -> deque[PendingCommand]:
         type_tag, _ = command.cost_class
         return self._lease_renewals if type_tag == KEEP_ALIVE_TAG else self._regular_commands
 
@@ -89,7 +89,7 @@ class CommandQueue:
         if apply_result.results is None:
             # The state machine skipped the batch, as a duplicate or as obsolete.
             return
-        if not apply_result.total_steps and not self._steps_by_cost_class:
+        if not apply_result.total_cost_steps and not self._steps_by_cost_class:
             # The batch cost no steps, and there are no estimates to remove.
             return
         samples_by_cost_class: defaultdict[CostClass, list[int]] = defaultdict(list)
@@ -102,7 +102,7 @@ class CommandQueue:
             else:
                 self._steps_by_cost_class.pop(cost_class, None)
 
-    def _estimate_cost_steps(self, commands: Sequence[PendingCommand]) -> int:
+    def _estimate_total_steps(self, commands: Sequence[PendingCommand]) -> int:
         estimates = self._steps_by_cost_class
         return sum([estimates.get(command.cost_class, 0) for command in commands]) if estimates else 0
 
@@ -111,20 +111,20 @@ class CommandQueue:
 
         Such batches delay lease renewals, so ``max_inflight_expensive`` limits how many are in flight.
         """
-        estimated_steps = self._estimate_cost_steps(batch)
+        estimated_steps = self._estimate_total_steps(batch)
         if size_bytes <= _SMALL_BATCH_BYTES:
             # Allow a margin, because even an ordinary full batch overshoots by its last command.
-            return estimated_steps > 2 * _FULL_BATCH_STEPS
+            return estimated_steps > 2 * _BATCH_STEP_BUDGET
         # A huge value may cost proportionally more, because ``max_inflight_bytes`` already throttles it.
         oversize_factor = max(1, size_bytes / self._limits.max_batch_bytes)
-        return estimated_steps >= _FULL_BATCH_STEPS * oversize_factor
+        return estimated_steps >= _BATCH_STEP_BUDGET * oversize_factor
 
     @property
     def has_full_batch(self) -> bool:
         return (
             len(self) >= self._limits.max_batch_commands
             or self.size_bytes >= self._limits.max_batch_bytes
-            or self._estimate_cost_steps(self._regular_commands) >= _FULL_BATCH_STEPS
+            or self._estimate_total_steps(self._regular_commands) >= _BATCH_STEP_BUDGET
         )
 
     def pop_batch(self) -> list[PendingCommand]:
@@ -153,7 +153,7 @@ class CommandQueue:
         return renewals + regular_commands
 
     def _pop_regular_commands(self, max_count: int) -> list[PendingCommand]:
-        """Pop the commands that fit in ``_FULL_BATCH_STEPS``, plus the oldest command that doesn't fit.
+        """Pop the commands that fit in ``_BATCH_STEP_BUDGET``, plus the oldest command that doesn't fit.
 
         Cheap commands may overtake expensive ones. For example, with a budget of 2,000 steps and a queue of A
         (1,500), B (900), C (900) and D (100), the result is A, D, B, and C stays queued.
@@ -167,7 +167,7 @@ class CommandQueue:
         for _ in range(min(len(queue), max_count)):
             command = queue.popleft()
             estimated_steps = self._steps_by_cost_class.get(command.cost_class, 0)
-            fits_step_budget = total_steps + estimated_steps < _FULL_BATCH_STEPS
+            fits_step_budget = total_steps + estimated_steps < _BATCH_STEP_BUDGET
             if first_over_budget is not None and not fits_step_budget:
                 skipped.append(command)
                 continue

@@ -22,7 +22,7 @@ from raftkv.replica.pending import Completion
 from raftkv.replica.tracker import TrackerContext
 
 
-class _ConfirmationRequest(NamedTuple):
+class _ClientRequest(NamedTuple):
     required_index: Index
     # The caller's opaque handle, which is returned with the result.
     ticket: Any
@@ -40,7 +40,7 @@ class PendingReplicationConfirmations:
         self._context = context
         self._resend_interval_ms = resend_interval_ms
         # Sorted by ``required_index``.
-        self._requests: deque[_ConfirmationRequest] = deque()
+        self._client_requests: deque[_ClientRequest] = deque()
         self._confirmed_index_by_member: dict[NodeId, Index] = {}
         self._highest_queried_index = Index(0)
         # When to repeat the queries, and when to check for expired requests; inf means never.
@@ -49,15 +49,15 @@ class PendingReplicationConfirmations:
         # Each peer's open query, which asks us to report our progress from index ``first`` to ``last``.
         self._peer_queries: dict[NodeId, AppliedIndexRequest] = {}
 
-        self._applied_index_at_turn_start = Index(0)
+        self._last_seen_applied_index = Index(0)
 
     def __len__(self) -> int:
-        return len(self._requests)
+        return len(self._client_requests)
 
     @property
-    def is_active(self) -> bool:
+    def has_pending_work(self) -> bool:
         """Whether a client's request or a peer's query is pending."""
-        return bool(self._requests or self._peer_queries)
+        return bool(self._client_requests or self._peer_queries)
 
     @property
     def due_at_ms(self) -> float:
@@ -65,13 +65,13 @@ class PendingReplicationConfirmations:
 
     def add(self, index: Index, ticket: Any, deadline_ms: float) -> None:
         """Add a request. ``index`` must be applied locally, and must not decrease between calls."""
-        self._requests.append(_ConfirmationRequest(index, ticket, deadline_ms))
+        self._client_requests.append(_ClientRequest(index, ticket, deadline_ms))
         self._expiry_due_at_ms = min(self._expiry_due_at_ms, deadline_ms)
-        self._activate()
+        self._register_as_active()
         # A leader may have deferred sending the entry to idle followers.
         self._node.wake_followers()
 
-    def _activate(self) -> None:
+    def _register_as_active(self) -> None:
         """Have the replica call ``before_ready`` and ``after_apply`` in each iteration of its loop."""
         self._context.active_trackers[self] = None
 
@@ -79,33 +79,33 @@ class PendingReplicationConfirmations:
         """Handle a query or a reply from a peer."""
         if isinstance(message, AppliedIndexRequest):
             self._peer_queries[sender] = message
-            self._activate()
+            self._register_as_active()
             self._node.wake_followers()
-        elif self._requests:
+        elif self._client_requests:
             self._confirmed_index_by_member[sender] = max(
                 message.index, self._confirmed_index_by_member.get(sender, Index(0))
             )
 
     def before_ready(self, last_applied: Index, now_ms: float) -> None:
         """Reply to peers, complete confirmed or expired requests, and query lagging members."""
-        self._applied_index_at_turn_start = last_applied
+        self._last_seen_applied_index = last_applied
         locally_confirmed_index = min(last_applied, self._node.durable_index)
         self._reply_to_peers(locally_confirmed_index)
-        if not self._requests:
+        if not self._client_requests:
             return
         self._confirmed_index_by_member[self._node.node_id] = locally_confirmed_index
         confirmed_indexes = self._get_confirmed_indexes()
         self._complete_requests_up_to(min(confirmed_indexes.values()))
         if now_ms >= self._expiry_due_at_ms:
             self._context.completions += self.pop_expired(now_ms)
-        if self._requests:
+        if self._client_requests:
             self._query_lagging_members_if_due(confirmed_indexes, now_ms)
         else:
             self._reset_progress()
 
     def _complete_requests_up_to(self, index: Index) -> None:
-        while self._requests and self._requests[0].required_index <= index:
-            request = self._requests.popleft()
+        while self._client_requests and self._client_requests[0].required_index <= index:
+            request = self._client_requests.popleft()
             unconfirmed_members: list[NodeId] = []
             self._context.completions.append((request.ticket, unconfirmed_members))
 
@@ -117,7 +117,7 @@ class PendingReplicationConfirmations:
 
     def after_apply(self, ready: Ready, last_applied: Index, now_ms: float) -> bool:
         """Return whether ``before_ready`` must run again, because more entries have been applied."""
-        return last_applied != self._applied_index_at_turn_start and self.is_active
+        return last_applied != self._last_seen_applied_index and self.has_pending_work
 
     def fail_all(self, error_type: type[RaftkvError], detail: str) -> None:
         """Complete all requests at shutdown.
@@ -132,9 +132,11 @@ class PendingReplicationConfirmations:
         Return (ticket, unconfirmed members) for each.
         """
         confirmed_indexes = self._get_confirmed_indexes()
-        expired = [request for request in self._requests if request.deadline_ms <= until_ms]
-        self._requests = deque(request for request in self._requests if request.deadline_ms > until_ms)
-        self._expiry_due_at_ms = min((request.deadline_ms for request in self._requests), default=inf)
+        expired = [request for request in self._client_requests if request.deadline_ms <= until_ms]
+        self._client_requests = deque(
+            request for request in self._client_requests if request.deadline_ms > until_ms
+        )
+        self._expiry_due_at_ms = min((request.deadline_ms for request in self._client_requests), default=inf)
         return [
             (
                 request.ticket,
@@ -149,7 +151,11 @@ class PendingReplicationConfirmations:
         A member counts from when its addition is in the log until its removal commits. Once it learns of its
         removal, it serves no stale reads until it is added back (``Replica._update_is_member``).
         """
-        members = {member for membership in self._node.possible_memberships for member in membership.members}
+        members = {
+            member
+            for membership in self._node.committed_and_pending_memberships
+            for member in membership.members
+        }
         members.add(self._node.node_id)
         return {member: self._confirmed_index_by_member.get(member, Index(0)) for member in sorted(members)}
 
@@ -158,14 +164,14 @@ class PendingReplicationConfirmations:
 
         Queries are sent when the required index grows, and repeated periodically in case a message was lost.
         """
-        last_index = self._requests[-1].required_index
+        last_index = self._client_requests[-1].required_index
         if last_index <= self._highest_queried_index and now_ms < self._resend_due_at_ms:
             return
         self._highest_queried_index = last_index
         self._resend_due_at_ms = now_ms + self._resend_interval_ms
         for member, index in confirmed_indexes.items():
             if index < last_index and member != self._node.node_id:
-                first_index = max(self._requests[0].required_index, Index(index + 1))
+                first_index = max(self._client_requests[0].required_index, Index(index + 1))
                 self._node.send_applied_index_message(member, AppliedIndexRequest(first_index, last_index))
 
     def _reply_to_peers(self, locally_confirmed_index: Index) -> None:

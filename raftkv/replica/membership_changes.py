@@ -19,7 +19,7 @@ from typing import Any
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.messages import ChangeMembersReply
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.ready import ChangeReplyWithTerm, Ready
+from raftkv.consensus.ready import MembershipReplyWithTerm, Ready
 from raftkv.consensus.types import Entry, Index, MembershipChange, MembershipChangeStatus, NodeId, Term
 from raftkv.errors import ChangeRefused, NoQuorum, Outcome, RaftkvError, TimedOut, TooManyRequests
 from raftkv.replica.tracker import TrackerContext
@@ -97,7 +97,7 @@ class PendingMembershipChanges:
         return len(self._requests)
 
     @property
-    def is_active(self) -> bool:
+    def has_pending_work(self) -> bool:
         return bool(self._requests)
 
     @property
@@ -143,7 +143,7 @@ class PendingMembershipChanges:
         for request in list(self._requests):
             self._complete(request, error_type(detail, outcome=request.failure_outcome))
 
-    def handle_replies(self, replies: Iterable[ChangeReplyWithTerm]) -> None:
+    def handle_replies(self, replies: Iterable[MembershipReplyWithTerm]) -> None:
         """Match the leader's replies to pending requests by attempt id."""
         for change_reply in replies:
             attempt_id = change_reply.reply.context

@@ -117,7 +117,7 @@ class PendingReads:
         return [*lists, self.inflight_group.waiters] if self.inflight_group is not None else lists
 
     @property
-    def is_active(self) -> bool:
+    def has_pending_work(self) -> bool:
         return bool(self.inflight_group or self.queued or self.granted or self._unapplied_grants)
 
     @property
@@ -208,7 +208,7 @@ class PendingReads:
             self._unapplied_grants.popleft()
             self.proven_up_to_date_at_ms = max(self.proven_up_to_date_at_ms, sent_at_ms)
         if self.granted:
-            for waiter in pop_ready_waiters(self.granted, last_applied):
+            for waiter in pop_unblocked_waiters(self.granted, last_applied):
                 self._context.completions.append((waiter.ticket, None))
         return self.can_request_read_index
 
@@ -227,7 +227,9 @@ class PendingReads:
 
     def fail_all(self, error_type: type[RaftkvError], detail: str) -> None:
         for waiters in self._waiter_lists:
-            self._fail_matching(waiters, lambda _: True, error_type(detail, outcome=Outcome.NOT_APPLIED))
+            self._fail_matching_reads(
+                waiters, lambda _: True, error_type(detail, outcome=Outcome.NOT_APPLIED)
+            )
 
     def _fail_expired(self, now_ms: float) -> None:
         leader = self._node.leader
@@ -238,14 +240,14 @@ class PendingReads:
 
         # Fail granted reads first, with a more specific error: they were only waiting for this replica.
         for _, waiters in self.granted:
-            self._fail_matching(waiters, is_expired, make_replica_lag_error(leader, disk_full_reason))
+            self._fail_matching_reads(waiters, is_expired, make_replica_lag_error(leader, disk_full_reason))
         for waiters in self._waiter_lists:
             error = make_deadline_error(leader, Outcome.NOT_APPLIED, disk_full_reason, is_read=True)
-            self._fail_matching(waiters, is_expired, error)
+            self._fail_matching_reads(waiters, is_expired, error)
         deadlines = [waiter.deadline_ms for waiters in self._waiter_lists for waiter in waiters]
         self._expiry_due_at_ms = min(deadlines, default=inf)
 
-    def _fail_matching(
+    def _fail_matching_reads(
         self, waiters: list[Waiter], predicate: Callable[[Waiter], bool], error: RaftkvError
     ) -> None:
         """Remove the matching reads from ``waiters``, and complete them with ``error``."""
@@ -253,7 +255,7 @@ class PendingReads:
         waiters[:] = [waiter for waiter in waiters if not predicate(waiter)]
 
 
-def pop_ready_waiters(granted: list[tuple[Index, list[Waiter]]], applied: Index) -> list[Waiter]:
+def pop_unblocked_waiters(granted: list[tuple[Index, list[Waiter]]], applied: Index) -> list[Waiter]:
     """Remove and return the waiters whose read index is applied."""
     ready_waiters = [waiter for index, waiters in granted if index <= applied for waiter in waiters]
 

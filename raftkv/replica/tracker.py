@@ -24,7 +24,7 @@ class RequestTracker(Protocol):
     """Tracks the pending requests of one kind."""
 
     @property
-    def is_active(self) -> bool:
+    def has_pending_work(self) -> bool:
         """Whether the replica must keep calling this tracker on every turn."""
         ...
 

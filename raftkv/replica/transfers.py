@@ -67,7 +67,7 @@ class PendingTransfers:
         return len(self._requests)
 
     @property
-    def is_active(self) -> bool:
+    def has_pending_work(self) -> bool:
         return bool(self._requests)
 
     def add(self, target: NodeId | None, ticket: Any, deadline_ms: float) -> None:
@@ -87,7 +87,7 @@ class PendingTransfers:
 
     def before_ready(self, last_applied: Index, now_ms: float) -> None:
         """Send new requests to the leader, and complete the requests that have succeeded or failed."""
-        self._deliver_results(
+        self._complete_finished_requests(
             [(request, self._send_or_poll_request(request, now_ms)) for request in self._requests]
         )
 
@@ -99,15 +99,17 @@ class PendingTransfers:
             reason = reasons_by_id.get(request.request_id)
             error = None if reason is None else _make_rejection_error(request, reason)
             results.append((request, error))
-        self._deliver_results(results)
+        self._complete_finished_requests(results)
         return False
 
     def fail_all(self, error_type: type[RaftkvError], detail: str) -> None:
-        self._deliver_results(
+        self._complete_finished_requests(
             [(request, error_type(detail, outcome=Outcome.UNKNOWN)) for request in self._requests]
         )
 
-    def _deliver_results(self, results: list[tuple[_TransferRequest, _TransferResult | None]]) -> None:
+    def _complete_finished_requests(
+        self, results: list[tuple[_TransferRequest, _TransferResult | None]]
+    ) -> None:
         """Complete the finished requests. ``results`` lists every request, with None if still pending."""
         self._requests = []
         for request, result in results:

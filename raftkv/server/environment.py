@@ -40,14 +40,14 @@ T = TypeVar("T")
 class LogWriter(Storage, Protocol):
     """The writer of the write-ahead log. Implemented by ``storage.disk.WalWriterThread``."""
 
-    def finalize_and_remove_through(self, index: Index, on_done: Callable[[], None]) -> None:
+    def compact_through(self, index: Index, on_done: Callable[[], None]) -> None:
         """Make the entries through ``index`` irreplaceable, and queue the removal of their segments.
 
         Snapshots must cover these entries.
         """
         ...
 
-    def discard_through(self, index: Index) -> None:
+    def force_discard_through(self, index: Index) -> None:
         """Free space on a full disk: remove the segments up to ``index``, although no snapshot covers them.
 
         No more entries are written until ``limit_appended_bytes`` is called.
@@ -89,7 +89,7 @@ class PeerTransport(Transport, Protocol):
         """Return the close code and reason of each node that currently rejects this node's connections."""
         ...
 
-    def has_connected_with_directory(self, node: NodeId, directory: str) -> bool:
+    def last_connected_with_directory_id(self, node: NodeId, directory: str) -> bool:
         """Return whether ``node`` had the data directory id ``directory`` in its latest connection."""
         ...
 
@@ -154,7 +154,7 @@ class NodeEnvironment(Protocol):
     def secrets(self) -> NodeSecrets: ...
 
     @property
-    def lock(self) -> FileLock:
+    def data_dir_lock(self) -> FileLock:
         """The lock on the data directory."""
         ...
 

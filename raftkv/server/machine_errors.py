@@ -14,16 +14,16 @@ from raftkv.state_machine.engine.machine import KvMachine
 _REPEAT_INTERVAL_S = 60.0
 
 
-def log_machine_error(message: str, error: CustomMachineError) -> None:
+def log_state_machine_error(message: str, error: CustomMachineError) -> None:
     """Log ``message`` with the original traceback, to stderr if the program hasn't configured logging."""
     # Avoid ``get_logger``, whose loggers are silent unless logging is configured.
     logging.getLogger(__name__).error("%s", message, exc_info=error.__cause__)
 
 
-def report_fatal_machine_error(node_id: str, error: CustomMachineError) -> FatalNodeError:
+def report_fatal_state_machine_error(node_id: str, error: CustomMachineError) -> FatalNodeError:
     """Log that ``error`` stops the node. Return the error to raise, chained to the original exception."""
     message = f"node {node_id} stopped: {error}. The stored data is intact: fix the code and restart"
-    log_machine_error(message, error)
+    log_state_machine_error(message, error)
     failure = FatalNodeError(message, os.EX_SOFTWARE)
     failure.__cause__ = error.__cause__
     return failure
@@ -41,7 +41,7 @@ class SkippedCommandMonitor:
         self._machine = machine
         self._next_report_at_s = -math.inf
 
-    def after_turn(self) -> None:
+    def log_error_if_due(self) -> None:
         """Log the error if it is due. Called after the node has applied entries."""
         if not self._machine.has_skipped_custom_command:
             return

@@ -72,7 +72,7 @@ def serve(config: Config) -> None:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
 
-def report_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+def handle_loop_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     """Handle an event loop exception, logging errors of abandoned connections only at debug level.
 
     If a request to another group times out during its TLS handshake, uvloop 0.24 may still write to the
@@ -94,7 +94,7 @@ def report_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) 
 
 async def _serve(config: Config, on_loaded: Callable[[NodeSecrets], None] = lambda secrets: None) -> None:
     """Lock the data directory and run the node. ``on_loaded`` is called once it has loaded its data."""
-    asyncio.get_running_loop().set_exception_handler(report_loop_error)
+    asyncio.get_running_loop().set_exception_handler(handle_loop_exception)
     secrets = await NodeSecrets.load(config)
     lock = lock_data_dir(OsFileSystem(), config.data_dir)
     notifier = StartupNotifier()

@@ -10,7 +10,7 @@ from raftkv.api.admin.probes import run_readiness_checks
 from raftkv.base.logs import get_logger
 from raftkv.database import NodeDatabase
 from raftkv.errors import RaftkvError
-from raftkv.server.bootstrap.initial_members import BootstrapPhase
+from raftkv.server.bootstrap.initial_members import BootstrapParticipant
 from raftkv.server.bootstrap.restoring import RestoringPhase
 
 logger = get_logger(__name__)
@@ -24,7 +24,7 @@ _POLL_INTERVAL_S = 0.1
 # The status is cleared, because nothing updates it after startup.
 _READY_MESSAGE = "READY=1\nSTATUS="
 
-# These results of ``_current_state`` resolve without intervention, so the timeout doesn't apply to them.
+# These results of ``_probe_readiness`` resolve without intervention, so the timeout doesn't apply to them.
 # "behind" (still catching up) and "stopping" come from ``run_readiness_checks``.
 _TRANSIENT_STATES = ("restoring", "loading", "behind", "stopping")
 
@@ -47,13 +47,13 @@ class StartupNotifier:
     def __init__(self) -> None:
         # The source of the current state: a fixed description, the bootstrap or restore in progress, or, once
         # the node accepts requests, its database.
-        self._phase: BootstrapPhase | NodeDatabase | str = "loading"
+        self._phase: BootstrapParticipant | NodeDatabase | str = "loading"
         self._reset_deadline()
 
     def on_discovery(self) -> None:
         self._phase = "opening the data directory, or looking for the cluster"
 
-    def on_bootstrap_phase(self, phase: BootstrapPhase) -> None:
+    def on_bootstrap_phase(self, phase: BootstrapParticipant) -> None:
         self._phase = phase
 
     def on_loading(self) -> None:
@@ -71,7 +71,7 @@ class StartupNotifier:
             return
         last_message = ""
         while last_message != _READY_MESSAGE:
-            state = await self._current_state()
+            state = await self._probe_readiness()
             if state in _TRANSIENT_STATES:
                 self._reset_deadline()
             is_overdue = asyncio.get_running_loop().time() >= self._deadline
@@ -92,7 +92,7 @@ class StartupNotifier:
     def _reset_deadline(self) -> None:
         self._deadline = asyncio.get_running_loop().time() + _QUORUM_TIMEOUT_S
 
-    async def _current_state(self) -> str:
+    async def _probe_readiness(self) -> str:
         """Return "ready", or a short description of why the node isn't ready."""
         match self._phase:
             case str(state):

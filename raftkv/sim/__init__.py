@@ -2,10 +2,10 @@
 
 The same seed and commit always produce the same run, byte for byte: all randomness comes from
 ``random.Random(seed)``, all time comes from ``SimWorld``, and no iteration order varies between processes.
-``play`` runs one seed, and ``raftkv simulate`` runs many.
+``simulate_seed`` runs one seed, and ``raftkv simulate`` runs many.
 """
 
 import raftkv.server  # noqa: F401 - imported first, because its error says how to install missing packages
-from raftkv.sim.report import SimulationReport, play
+from raftkv.sim.report import SimulationReport, simulate_seed
 
-__all__ = ["SimulationReport", "play"]
+__all__ = ["SimulationReport", "simulate_seed"]

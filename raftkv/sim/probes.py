@@ -32,7 +32,7 @@ from raftkv.sim.faults.swarm import (
     SLOW_MEMBER_TRIAL,
 )
 from raftkv.sim.history.plan import HISTORY_FAULTS, TRANSIENT_FAULTS
-from raftkv.sim.world.internals import running_loop
+from raftkv.sim.world.internals import get_running_loop_or_none
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.plan import FAULTS
 from raftkv.sim.world.world import SimWorld
@@ -213,7 +213,7 @@ def redirect_logs_to_trace(world: SimWorld) -> AbstractContextManager[None]:
             if str(fields.get("file")).endswith(ARCHIVE_NAME):
                 # The archive's directory differs from run to run, so it must not be in the trace.
                 fields["file"] = ARCHIVE_NAME
-            loop = running_loop()
+            loop = get_running_loop_or_none()
             source = loop.name if isinstance(loop, VirtualLoop) else "a thread"
             world.trace(
                 " ".join([f"{source}: {message}", *(f"{key}={value}" for key, value in fields.items())])

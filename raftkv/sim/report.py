@@ -17,7 +17,7 @@ from raftkv.sim.run import Simulation
 from raftkv.sim.sharding.first_sharding import InitialShardingSimulation
 from raftkv.sim.sharding.groups import ShardedSimulation
 from raftkv.sim.world.plan import ScheduledFault
-from raftkv.sim.world.story import Story
+from raftkv.sim.world.story import RecordedTrace
 
 # Unless the caller chooses, one in this many unsharded seeds runs a ``HistorySimulation``.
 HISTORY_SEED_INTERVAL = 8
@@ -69,24 +69,24 @@ def gc_disabled() -> Iterator[None]:
             gc.enable()
 
 
-def play(
+def simulate_seed(
     seed: int,
-    only: frozenset[int] | None = None,
+    fault_numbers: frozenset[int] | None = None,
     consensus: str = "raft",
-    groups: int = 1,
-    history: bool | None = False,
+    group_count: int = 1,
+    test_history: bool | None = False,
 ) -> SimulationReport:
     """Run the simulation for one seed, and return its report.
 
     Args:
         seed: Determines everything that happens in the run.
-        only: Which of the scheduled faults to inject, or None for all of them.
+        fault_numbers: Which of the scheduled faults to inject, or None for all of them.
         consensus: "raft", "paxos" or "mixed".
         groups: The number of Raft groups. With more than one, the store is sharded.
         history: Whether to test the on-disk history of keys, in a ``HistorySimulation``, which chooses its
             own number of groups. None lets the seed decide.
     """
-    return play_and_report(_create_simulation(seed, only, consensus, groups, history))
+    return run_and_report(_create_simulation(seed, fault_numbers, consensus, group_count, test_history))
 
 
 def _create_simulation(
@@ -107,7 +107,7 @@ def _create_simulation(
     return ShardedSimulation(seed, group_count, fault_numbers, consensus)
 
 
-def play_and_report(sim: AnySimulation) -> SimulationReport:
+def run_and_report(sim: AnySimulation) -> SimulationReport:
     """Run ``sim`` and return its report. An exception is caught and reported in the ``failure`` field."""
     failure = None
     traceback_text = ""
@@ -136,24 +136,26 @@ def play_and_report(sim: AnySimulation) -> SimulationReport:
     )
 
 
-def record_story(
+def record_simulation(
     seed: int,
     fault_numbers: frozenset[int] | None,
     consensus: str,
     group_count: int,
     test_history: bool | None = False,
-) -> Story:
-    """Run a seed like ``play``, and return its events for display as a sequence diagram."""
+) -> RecordedTrace:
+    """Run a seed like ``simulate_seed``, and return its events for display as a sequence diagram."""
     sim = _create_simulation(seed, fault_numbers, consensus, group_count, test_history)
     world = sim.world
     # Also record all peer messages except heartbeats.
     world.is_story_detailed = True
-    failure = play_and_report(sim).failure or ""
-    actors = sorted({name for step in world.story_events for name in (step.node, *step.others) if name})
-    return Story(f"Seed {sim.seed}", actors, world.story_events, failure=failure, end_ms=round(world.now_ms))
+    failure = run_and_report(sim).failure or ""
+    actors = sorted({name for step in world.timeline_events for name in (step.node, *step.others) if name})
+    return RecordedTrace(
+        f"Seed {sim.seed}", actors, world.timeline_events, failure=failure, end_ms=round(world.now_ms)
+    )
 
 
-def play_seeds(
+def simulate_in_parallel(
     seeds: Sequence[int], run_one_seed: Callable[[int], SimulationReport], jobs: int | None = None
 ) -> Iterator[SimulationReport]:
     """Run ``seeds`` in ``jobs`` processes (default: one per CPU), and yield their reports in order."""

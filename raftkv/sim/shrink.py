@@ -4,26 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from raftkv.sim.report import SimulationReport, play
+from raftkv.sim.report import SimulationReport, simulate_seed
 
 MAX_RUNS = 200
 
 
-def shrink(
+def shrink_failing_run(
     report: SimulationReport,
     max_runs: int = MAX_RUNS,
-    play_only: Callable[[int, frozenset[int]], SimulationReport] = play,
+    run_with_faults: Callable[[int, frozenset[int]], SimulationReport] = simulate_seed,
 ) -> SimulationReport:
     """Search for a run with fewer faults that fails with the same exception type, and return the smallest.
 
-    Faults are identified by their ``number``. ``play_only`` runs a seed with only the given faults.
+    Faults are identified by their ``number``. ``run_with_faults`` runs a seed with only the given faults.
     """
     best = report
 
     def try_faults(faults: frozenset[int]) -> list[int] | None:
         """Run with ``faults``. Return the injected faults if this is the new best run, or else None."""
         nonlocal best
-        candidate = play_only(report.seed, faults)
+        candidate = run_with_faults(report.seed, faults)
         fails_the_same_way = _get_failure_type(candidate) == _get_failure_type(report)
         if not fails_the_same_way or len(candidate.faults) >= len(best.faults):
             return None
@@ -46,7 +46,7 @@ def minimize_faults(
     runs_left = max_runs
     chunk_size = max(1, len(faults) // 2)
     while faults and chunk_size:
-        for complement in _list_subsets_without_one_chunk(faults, chunk_size)[:runs_left]:
+        for complement in _list_chunk_complements(faults, chunk_size)[:runs_left]:
             runs_left -= 1
             if (injected := try_faults(frozenset(complement))) is not None:
                 faults = injected
@@ -57,7 +57,7 @@ def minimize_faults(
     return faults
 
 
-def _list_subsets_without_one_chunk(faults: Sequence[int], chunk_size: int) -> list[list[int]]:
+def _list_chunk_complements(faults: Sequence[int], chunk_size: int) -> list[list[int]]:
     """Return one copy of ``faults`` per chunk, with that chunk removed.
 
     The last chunk is removed first, because late faults are the least likely to matter.

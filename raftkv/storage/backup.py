@@ -16,7 +16,7 @@ from raftkv.consensus.types import SnapshotMeta
 from raftkv.errors import FatalNodeError
 from raftkv.state_machine.engine.snapshot import UnknownSnapshotVersion
 from raftkv.storage.files import ReadableFile
-from raftkv.storage.segment import EXIT_CORRUPT, FileOwner, newer_format_error
+from raftkv.storage.segment import EXIT_CORRUPT, FileOwner, make_newer_format_error
 from raftkv.storage.snapshot import MAGIC, CorruptSnapshotError, SnapshotReader
 
 _COMPRESSION_MAGICS = (b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh")  # gzip, zstd, xz, bzip2
@@ -79,7 +79,7 @@ def check_backup(path: Path, file: ReadableFile, feed: Callable[[bytes], None]) 
                 try:
                     feed(chunk)
                 except UnknownSnapshotVersion as error:
-                    raise newer_format_error(path, offset, str(error)) from error
+                    raise make_newer_format_error(path, offset, str(error)) from error
                 except ValueError as error:
                     raise CorruptBackupError(path, offset, str(error)) from error
                 offset = reader.offset

@@ -40,9 +40,9 @@ from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import (
     IDENTITY_NAME,
     NodeIdentity,
-    SeedDataMetadata,
+    RestoredDataMetadata,
     format_member_replacement_advice,
-    random_id,
+    generate_hex_id,
     read_identity,
     write_identity,
 )
@@ -54,12 +54,12 @@ from raftkv.storage.segment import (
     EXIT_UNUSABLE,
     CorruptionError,
     FileOwner,
-    consecutive_segment_paths,
     parse_segment_names,
+    require_consecutive_segments,
     translate_disk_errors,
 )
 from raftkv.storage.snapshot_files import SnapshotStore
-from raftkv.storage.startup import recover_and_check_truncation
+from raftkv.storage.startup import recover_log_and_check_truncation
 from raftkv.storage.wal import SEGMENT_BYTES, Wal
 
 SEED_DIRECTORY_NAME = "restored"
@@ -93,7 +93,7 @@ def load_or_create_identity(files: FileSystem, directory: Path, node_id: NodeId)
     directory is corrupt, holds an incomplete restore, belongs to another node that has joined a cluster, or
     was written by a release that had no identity file.
     """
-    identity = read_checked_identity(files, directory, node_id)
+    identity = read_and_verify_identity(files, directory, node_id)
     if identity is None:
         _check_no_orphaned_data(files, directory)
         return _create_identity(files, directory, node_id, seed_data=None)
@@ -110,15 +110,15 @@ def load_or_create_identity(files: FileSystem, directory: Path, node_id: NodeId)
 
 
 def _create_identity(
-    files: FileSystem, directory: Path, node_id: NodeId, seed_data: SeedDataMetadata | None
+    files: FileSystem, directory: Path, node_id: NodeId, seed_data: RestoredDataMetadata | None
 ) -> NodeIdentity:
     """Durably write an identity with a new directory id and no cluster, and return it."""
-    identity = NodeIdentity(node_id, random_id(files), starting_data=seed_data)
+    identity = NodeIdentity(node_id, generate_hex_id(files), starting_data=seed_data)
     write_identity(files, directory, identity)
     return identity
 
 
-def read_checked_identity(files: FileSystem, directory: Path, node_id: NodeId) -> NodeIdentity | None:
+def read_and_verify_identity(files: FileSystem, directory: Path, node_id: NodeId) -> NodeIdentity | None:
     """Read the identity file like ``read_identity``, and cross-check it with the manifest.
 
     If a member has run in ``directory``, a missing identity file or cluster id is reported as corruption.
@@ -146,7 +146,7 @@ def _check_no_orphaned_data(files: FileSystem, directory: Path) -> None:
             EXIT_CORRUPT,
         )
     if (
-        consecutive_segment_paths(directory, names)
+        require_consecutive_segments(directory, names)
         or SnapshotStore(files, directory, owner=None).list_paths()
     ):
         raise FatalNodeError(
@@ -199,7 +199,7 @@ def write_seed_data(
         last_entry,
         hash_chunks(),
     )
-    seed_data = SeedDataMetadata(digest.hexdigest(), last_entry, cluster_ids, min_revision)
+    seed_data = RestoredDataMetadata(digest.hexdigest(), last_entry, cluster_ids, min_revision)
     return _create_identity(files, directory, node_id, seed_data)
 
 
@@ -225,13 +225,13 @@ def initialize_log(
         contacts=dict(initial_state.contacts),
         starting_data=None,
     )
-    snapshots = SnapshotStore(files, directory, member_identity.file_owner)
+    snapshots = SnapshotStore(files, directory, member_identity.file_header_ids)
 
     # Remove any log that an interrupted attempt or ``reset_identity`` left behind.
     names = _list_directory(files, directory)
     manifest_paths = [directory / MANIFEST_NAME] if MANIFEST_NAME in names else []
     _remove_durably(
-        files, [*manifest_paths, *consecutive_segment_paths(directory, names), *snapshots.list_paths()]
+        files, [*manifest_paths, *require_consecutive_segments(directory, names), *snapshots.list_paths()]
     )
 
     # Install the seed data as a snapshot, unless the leader will send all data anyway.
@@ -244,10 +244,12 @@ def initialize_log(
             _write_snapshot(snapshots, snapshot_meta, convert_seed_chunks(reader))
 
     # Given an empty recovery state, this creates a new log.
-    wal = Wal.open_for_append(files, directory, member_identity.file_owner, WalRecoveryState(), SEGMENT_BYTES)
+    wal = Wal.open_for_append(
+        files, directory, member_identity.file_header_ids, WalRecoveryState(), SEGMENT_BYTES
+    )
     try:
         if initial_state.entries:
-            wal.append_and_sync([_build_initial_write(snapshot_meta, initial_state)])
+            wal.append_and_sync([_build_initial_log_write(snapshot_meta, initial_state)])
     finally:
         wal.close_cleanly()
 
@@ -268,16 +270,16 @@ def has_empty_log(
     names = _list_directory(files, directory)
     if (
         len(parse_segment_names(names)) != 1
-        or SnapshotStore(files, directory, identity.file_owner).list_paths()
+        or SnapshotStore(files, directory, identity.file_header_ids).list_paths()
     ):
         return False
     try:
-        recovery, _ = recover_and_check_truncation(files, directory, identity.file_owner)
+        recovery, _ = recover_log_and_check_truncation(files, directory, identity.file_header_ids)
     except CorruptionError:
         # Startup will repair or report the corruption.
         return False
     log = recovery.log
-    has_stored_entries = log.term_tracker.tail.index > 0
+    has_stored_entries = log.term_tracker.last_entry.index > 0
     has_lost_entries = log.log_end_before_repair is not NOTHING_LOST
     if has_stored_entries or has_lost_entries:
         return False
@@ -290,13 +292,13 @@ def reset_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -
     Raises ``FatalNodeError`` if the disk is full or fails.
     """
     # Remove the manifest first. Next to an identity without a cluster, its incarnation number would make
-    # ``read_checked_identity`` report corruption.
+    # ``read_and_verify_identity`` report corruption.
     if MANIFEST_NAME in _list_directory(files, directory):
         _remove_durably(files, [directory / MANIFEST_NAME])
     return _create_identity(files, directory, identity.node_id, seed_data=None)
 
 
-def _build_initial_write(snapshot_meta: SnapshotMeta, initial_state: InitialClusterState) -> StorageWrite:
+def _build_initial_log_write(snapshot_meta: SnapshotMeta, initial_state: InitialClusterState) -> StorageWrite:
     """Return the write that stores the initial entries in a new term, directly after the snapshot."""
     term = Term(snapshot_meta.term + 1)
     entries = tuple(

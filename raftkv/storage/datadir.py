@@ -14,7 +14,7 @@ from pathlib import Path
 
 from raftkv.errors import FatalNodeError
 from raftkv.storage.files import FileLock, FileSystem, LockHeldError, is_out_of_space
-from raftkv.storage.segment import EXIT_UNUSABLE, disk_failure_error
+from raftkv.storage.segment import EXIT_UNUSABLE, make_disk_failure_error
 
 _RESERVE_NAME = re.compile(r"RESERVE\.\d+")
 # The reserve takes at most 1/32 of the disk.
@@ -109,7 +109,7 @@ def lock_data_dir(files: FileSystem, path: Path) -> FileLock:
         ) from error
     except OSError as error:
         if is_out_of_space(error):
-            raise disk_failure_error(
+            raise make_disk_failure_error(
                 path, "creating the data directory", error, "the node doesn't start"
             ) from error
         raise FatalNodeError(
@@ -123,7 +123,7 @@ def renew_data_dir_lock(lock: FileLock, path: Path) -> None:
     Raises ``FatalNodeError`` if another process has taken the lock, or ``OSError``.
     """
     try:
-        lock.renew()
+        lock.reacquire_if_replaced()
     except LockHeldError as error:
         raise _directory_in_use_error(path, error) from None
 

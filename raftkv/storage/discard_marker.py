@@ -21,7 +21,7 @@ class DiscardedLogError(CorruptionError):
 
     advice = "Start the node without --no-repair: it then gets the data from the other members"
 
-    def _format_finding(self) -> str:
+    def _describe_problem(self) -> str:
         return f"{self.path}: the earlier log was discarded because the disk was full"
 
 

@@ -110,10 +110,10 @@ class WalWriterThread:
         """
         self._wal = wal
         self._release_reserve = release_reserve
-        # The highest log index passed to ``finalize_and_remove_through`` or ``discard_through``. When space
+        # The highest log index passed to ``compact_through`` or ``force_discard_through``. When space
         # runs out, the segments up to this index are removed without waiting for the queue.
         self._removable_through_index = Index(0)
-        # Segments up to this index are removed even though no snapshot covers them (``discard_through``).
+        # Segments up to this index are removed even though no snapshot covers them (``force_discard_through``).
         self._discarded_through_index = Index(0)
         # Set by ``limit_appended_bytes``.
         self._max_appended_bytes = float("inf")
@@ -145,7 +145,7 @@ class WalWriterThread:
         if not (self._statistics.failed or self._closed):
             self._queue.put((write, on_durable))
 
-    def finalize_and_remove_through(self, index: Index, on_done: _Callback) -> None:
+    def compact_through(self, index: Index, on_done: _Callback) -> None:
         """Compact the log: queue the removal of the segments that end at or before ``index``.
 
         Snapshots must cover the entries through ``index``, which become final: they can never be replaced.
@@ -155,20 +155,20 @@ class WalWriterThread:
             self._removable_through_index = max(self._removable_through_index, index)
             self._queue.put((index, on_done))
 
-    def discard_through(self, index: Index) -> None:
+    def force_discard_through(self, index: Index) -> None:
         """Remove the segments that end at or before ``index``, even though no snapshot covers them.
 
-        This is the last resort on a full disk. Unlike ``finalize_and_remove_through``, it doesn't wait for
+        This is the last resort on a full disk. Unlike ``compact_through``, it doesn't wait for
         blocked writes. No more entries are written until ``limit_appended_bytes`` is called.
         """
         self._max_appended_bytes = 0
         self._discarded_through_index = index
         self._removable_through_index = max(self._removable_through_index, index)
-        self._wake_for_removal()
+        self._schedule_discarded_segment_removal()
 
-    def _wake_for_removal(self) -> None:
+    def _schedule_discarded_segment_removal(self) -> None:
         """Queue an empty removal. After each removal, the thread also deletes any discarded segments."""
-        self.finalize_and_remove_through(Index(0), lambda: None)
+        self.compact_through(Index(0), lambda: None)
 
     def limit_appended_bytes(self, max_bytes: float) -> None:
         """Hold back writes whose entries would raise the ``appended_bytes`` statistic above ``max_bytes``.
@@ -226,7 +226,7 @@ class WalWriterThread:
         self._wal.close_cleanly()
 
     def _remove_compacted_and_discarded_segments(self, compacted_through_index: Index) -> None:
-        self._wal.finalize_and_remove_through(compacted_through_index)
+        self._wal.compact_through(compacted_through_index)
         if self._discarded_through_index:
             # No snapshot covers the discarded entries, so delete their files without making them final.
             self._wal.remove_segments_through(self._discarded_through_index)
@@ -457,12 +457,12 @@ class OsFileLock:
         # this mutex.
         self._mutex = threading.Lock()
         try:
-            self.renew()
+            self.reacquire_if_replaced()
         except BaseException:
             self.release()
             raise
 
-    def renew(self) -> None:
+    def reacquire_if_replaced(self) -> None:
         """Acquire both locks, or reacquire any whose file was deleted or replaced."""
         try:
             # Lock the directory first, so that a process that fails to get the lock creates no file.

@@ -73,7 +73,7 @@ class ReadableFile(Protocol):
 class FileLock(Protocol):
     """A lock that is held until ``release`` is called or the process exits."""
 
-    def renew(self) -> None:
+    def reacquire_if_replaced(self) -> None:
         """Lock the file and its directory again if they were deleted or replaced.
 
         A deleted file is recreated. Safe to call from any thread. Raises ``LockHeldError`` or ``OSError``.

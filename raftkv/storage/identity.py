@@ -29,9 +29,9 @@ from raftkv.storage.segment import (
     EXIT_UNUSABLE,
     TEMPORARY_SUFFIX,
     FileOwner,
-    corruption_error,
-    disk_failure_error,
-    newer_format_error,
+    make_corruption_error,
+    make_disk_failure_error,
+    make_newer_format_error,
 )
 
 IDENTITY_NAME = "IDENTITY"
@@ -40,7 +40,7 @@ _HEX_ID_PATTERN = re.compile(r"[0-9a-f]{16}")
 
 
 @dataclass(frozen=True, slots=True)
-class SeedDataMetadata:
+class RestoredDataMetadata:
     """Describes the snapshot that ``raftkv restore`` prepared for all initial members of a new cluster.
 
     Their data must be identical.
@@ -71,7 +71,7 @@ class NodeIdentity:
     # The random ids of this node's recent incarnations in this cluster, keyed and ordered by their numbers.
     runs: Mapping[int, str] = field(default_factory=dict)
     # Set by a restore, and cleared once the node has joined a cluster.
-    starting_data: SeedDataMetadata | None = None
+    starting_data: RestoredDataMetadata | None = None
 
     def __post_init__(self) -> None:
         cluster_ids = (self.cluster_id,) if self.cluster_id else ()
@@ -80,7 +80,7 @@ class NodeIdentity:
                 raise ValueError(f"an id must be 16 hexadecimal digits, got {hex_id!r}")
 
     @property
-    def file_owner(self) -> FileOwner:
+    def file_header_ids(self) -> FileOwner:
         """The ids in the headers of this node's log and snapshot files. Requires a ``cluster_id``."""
         return FileOwner(self.cluster_id, self.node_id)
 
@@ -91,7 +91,7 @@ class NodeIdentity:
         return Incarnation(self.directory, number, self.runs.get(number, ""))
 
 
-def random_id(files: FileSystem) -> str:
+def generate_hex_id(files: FileSystem) -> str:
     return files.random_bytes(8).hex()
 
 
@@ -113,7 +113,7 @@ def record_incarnation(
             f"{last_number}. The node must not use it. {format_member_replacement_advice(identity.node_id)}",
             EXIT_CORRUPT,
         )
-    incarnation_ids = prune_incarnations({**identity.runs, number: random_id(files)}, registered_number)
+    incarnation_ids = prune_incarnations({**identity.runs, number: generate_hex_id(files)}, registered_number)
     identity = replace(identity, runs=incarnation_ids)
     write_identity(files, directory, identity)
     return identity
@@ -142,15 +142,15 @@ def read_identity(files: FileSystem, directory: Path) -> NodeIdentity | None:
     except OSError as error:
         raise FatalNodeError(f"{path}: can't be read: {error.strerror or error}", EXIT_UNUSABLE) from error
     except (ValueError, KeyError, TypeError):
-        raise corruption_error(path, offset=0, problem="not a node identity file") from None
+        raise make_corruption_error(path, offset=0, problem="not a node identity file") from None
     if checksum != google_crc32c.value(_canonical_json(fields)):
-        raise corruption_error(path, offset=0, problem="the file doesn't match its checksum")
+        raise make_corruption_error(path, offset=0, problem="the file doesn't match its checksum")
     if fields.get("version") != _VERSION:
-        raise newer_format_error(path, 0, f"a node identity file of version {fields.get('version')}")
+        raise make_newer_format_error(path, 0, f"a node identity file of version {fields.get('version')}")
     try:
         return _decode_identity(fields)
     except (ValueError, KeyError, TypeError):
-        raise corruption_error(path, offset=0, problem="the file has invalid fields") from None
+        raise make_corruption_error(path, offset=0, problem="the file has invalid fields") from None
 
 
 def write_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -> None:
@@ -177,14 +177,14 @@ def write_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -
             # The disk may have filled up since startup, so free some reserved space and retry.
             if DiskSpaceReserve(files, directory).release_one_file():
                 return write_identity(files, directory, identity)
-            raise disk_failure_error(path, "writing", error, "the file is unchanged") from error
+            raise make_disk_failure_error(path, "writing", error, "the file is unchanged") from error
         raise FatalNodeError(f"{path}: can't be written: {error.strerror or error}", EXIT_UNUSABLE) from error
 
 
 def _decode_identity(fields: Mapping[str, Any]) -> NodeIdentity:
     restored_data = None
     if (restored_fields := fields["starting_data"]) is not None:
-        restored_data = SeedDataMetadata(
+        restored_data = RestoredDataMetadata(
             checksum=restored_fields["checksum"],
             last=SnapshotMeta(**restored_fields["last"]),
             cluster_ids=tuple(restored_fields["cluster_ids"]),

@@ -19,7 +19,7 @@ from typing import Any
 
 from raftkv.consensus.types import NO_SNAPSHOT, SnapshotMeta
 from raftkv.errors import FatalNodeError
-from raftkv.storage.bootstrap import read_checked_identity
+from raftkv.storage.bootstrap import read_and_verify_identity
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import read_identity
@@ -31,15 +31,15 @@ from raftkv.storage.record import (
     decode_boot_record,
     decode_commit_record,
     decode_entry,
-    decode_hard_state,
-    decode_lost_log_end,
+    decode_hard_state_record,
+    decode_lost_log_end_record,
     decode_position_record,
 )
 from raftkv.storage.recovery import RecoveredLog, WalRecoveryState, scan_segments
 from raftkv.storage.repair import plan_repair
 from raftkv.storage.salvage import UnrepairableLogError
-from raftkv.storage.scan import SegmentScan
-from raftkv.storage.segment import CorruptionError, FileOwner, newer_format_error, translate_disk_errors
+from raftkv.storage.scan import SegmentScanner
+from raftkv.storage.segment import CorruptionError, FileOwner, make_newer_format_error, translate_disk_errors
 from raftkv.storage.snapshot_files import SnapshotStore
 from raftkv.storage.startup import choose_snapshot
 
@@ -74,7 +74,7 @@ class WalDumpRow:
 def dump_wal(directory: Path, files: FileSystem | None = None) -> Iterator[WalDumpRow]:
     """Yield the records of all complete batches in order. Raises ``FatalNodeError`` on corruption."""
     files = files or OsFileSystem()
-    last_scan: SegmentScan | None = None
+    last_scan: SegmentScanner | None = None
     incarnation = 0
     with translate_disk_errors(directory, "reading the log", "check the path and its permissions"):
         manifest, _ = try_read_manifest(files, directory, owner=None)
@@ -85,14 +85,14 @@ def dump_wal(directory: Path, files: FileSystem | None = None) -> Iterator[WalDu
                     yield _build_dump_row(scan.path, batch.number, record)
                     if record.type == RecordType.BOOT:
                         incarnation = decode_boot_record(record)
-        _check_live_log_not_truncated(files, directory, manifest, last_scan, incarnation)
+        _check_truncation_unless_manifest_changed(files, directory, manifest, last_scan, incarnation)
 
 
-def _check_live_log_not_truncated(
+def _check_truncation_unless_manifest_changed(
     files: FileSystem,
     directory: Path,
     manifest: WalManifest | None,
-    last_scan: SegmentScan | None,
+    last_scan: SegmentScanner | None,
     incarnation: int,
 ) -> None:
     """Call ``check_log_not_truncated``, but ignore its error if the manifest has changed.
@@ -114,7 +114,7 @@ def _build_dump_row(path: Path, batch_number: int, record: WalRecord) -> WalDump
         record_type = RecordType(record.type)
         detail = _decode_record_fields(record_type, record)
     except UnknownFormatError as error:
-        raise newer_format_error(path, record.offset, str(error)) from None
+        raise make_newer_format_error(path, record.offset, str(error)) from None
     size_bytes = record.end - record.offset
     return WalDumpRow(path.name, record.offset, size_bytes, batch_number, record_type, detail)
 
@@ -126,7 +126,7 @@ def _decode_record_fields(
         case RecordType.BOOT:
             return {"incarnation": decode_boot_record(record)}
         case RecordType.HARD_STATE:
-            hard_state = decode_hard_state(record)
+            hard_state = decode_hard_state_record(record)
             return {"term": hard_state.current_term, "voted_for": hard_state.voted_for}
         case RecordType.ENTRY:
             entry = decode_entry(record)
@@ -140,7 +140,7 @@ def _decode_record_fields(
         case RecordType.POSITION | RecordType.BOUNDARY:
             return asdict(decode_position_record(record))
         case RecordType.LOST:
-            return decode_lost_log_end(record)._asdict()
+            return decode_lost_log_end_record(record)._asdict()
         case RecordType.COMMIT:
             commit = decode_commit_record(record)
             return {"records": commit.record_count, "sparse_sectors": commit.sparse_sectors}
@@ -172,13 +172,13 @@ def verify_data_dir(directory: Path, files: FileSystem | None = None) -> dict[st
             for scan in scan_segments(files, directory, owner=None):
                 owner = scan.header.owner
                 recovery.replay_segment(scan)
-            _check_live_log_not_truncated(
+            _check_truncation_unless_manifest_changed(
                 files, directory, manifest, recovery.last_scan, recovery.incarnation
             )
             chosen_snapshot = choose_snapshot(SnapshotStore(files, directory, owner), recovery).snapshot
             if owner is not None:
                 # Called only for its checks, which raise if the identity file is lost or corrupt.
-                read_checked_identity(files, directory, owner.node_id)
+                read_and_verify_identity(files, directory, owner.node_id)
     except FatalNodeError as error:
         problem = str(error)
         is_truncated = isinstance(error, TruncatedLogError)

@@ -24,16 +24,16 @@ from pathlib import Path
 
 from raftkv.consensus.types import Index, LogEnd, Term
 from raftkv.storage.files import FileSystem
-from raftkv.storage.scan import SegmentScan
+from raftkv.storage.scan import SegmentScanner
 from raftkv.storage.segment import (
     TEMPORARY_SUFFIX,
     CorruptionError,
     FileOwner,
     check_owner,
-    corruption_error,
     decode_file_header,
     encode_file_header,
-    segment_name,
+    format_segment_name,
+    make_corruption_error,
     translate_disk_errors,
 )
 
@@ -65,7 +65,7 @@ class WalManifest:
 
     @property
     def segment_name(self) -> str:
-        return segment_name(self.segment_number, self.segment_first_index)
+        return format_segment_name(self.segment_number, self.segment_first_index)
 
 
 class TruncatedLogError(CorruptionError):
@@ -86,8 +86,10 @@ def read_manifest(files: FileSystem, directory: Path, owner: FileOwner | None) -
     path = directory / MANIFEST_NAME
     with translate_disk_errors(path, "reading"):
         if MANIFEST_NAME not in files.list_directory(directory):
-            raise corruption_error(path, 0, "the file is missing")
-        actual_owner, fields = decode_file_header(_LAYOUT, _MAGIC, files.read(path), path, corruption_error)
+            raise make_corruption_error(path, 0, "the file is missing")
+        actual_owner, fields = decode_file_header(
+            _LAYOUT, _MAGIC, files.read(path), path, make_corruption_error
+        )
     check_owner(path, actual_owner, owner or actual_owner)
     incarnation, segment_number, first_index, durable_bytes, is_open, max_term, end_term, end_index = fields
     max_log_end = LogEnd(Term(end_term), Index(end_index))
@@ -136,7 +138,7 @@ def write_manifest(files: FileSystem, directory: Path, owner: FileOwner, manifes
 
 
 def check_log_not_truncated(
-    directory: Path, manifest: WalManifest | None, last_scan: SegmentScan | None, incarnation: int
+    directory: Path, manifest: WalManifest | None, last_scan: SegmentScanner | None, incarnation: int
 ) -> None:
     """Raise ``TruncatedLogError`` if the end of the log is missing.
 
@@ -146,7 +148,7 @@ def check_log_not_truncated(
     if manifest is None:
         # A crash can tear the last batch, but leaves zeros after it. A file that ends mid-batch was
         # truncated.
-        if last_scan is not None and last_scan.torn_write_error and last_scan.lacks_trailing_zeros:
+        if last_scan is not None and last_scan.torn_write_error and last_scan.ends_without_padding:
             raise TruncatedLogError(last_scan.path, len(last_scan.data), "the file was shortened")
         return
     if last_scan is None or last_scan.header.number < manifest.segment_number:
@@ -158,5 +160,5 @@ def check_log_not_truncated(
     if last_scan.valid_bytes < manifest.durable_bytes:
         problem = f"the log ends here, but it was written up to byte {manifest.durable_bytes}"
         raise TruncatedLogError(last_scan.path, last_scan.valid_bytes, problem)
-    if manifest.is_open and last_scan.lacks_trailing_zeros:
+    if manifest.is_open and last_scan.ends_without_padding:
         raise TruncatedLogError(last_scan.path, len(last_scan.data), "the file was shortened")

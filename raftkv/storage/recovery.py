@@ -38,18 +38,18 @@ from raftkv.storage.record import (
     WalRecord,
     decode_boot_record,
     decode_entry,
-    decode_hard_state,
-    decode_lost_log_end,
+    decode_hard_state_record,
+    decode_lost_log_end_record,
     decode_position_record,
 )
-from raftkv.storage.scan import SegmentScan
+from raftkv.storage.scan import SegmentScanner
 from raftkv.storage.segment import (
     FileOwner,
     check_owner,
-    consecutive_segment_paths,
-    corruption_error,
     decode_segment_header,
-    newer_format_error,
+    make_corruption_error,
+    make_newer_format_error,
+    require_consecutive_segments,
     translate_disk_errors,
 )
 
@@ -73,29 +73,29 @@ class LogTermTracker:
     its first entry.
 
     For example, a boundary at index 10 in term 2, followed by entries 11-14 with the terms 2, 2, 5, 5, is
-    stored as the runs (10, 2) and (13, 5), with entry 14 as the ``tail``. A new entry 12 in term 6 replaces
+    stored as the runs (10, 2) and (13, 5), with entry 14 as the ``last_entry``. A new entry 12 in term 6 replaces
     entries 12-14, which leaves the runs (10, 2) and (12, 6).
     """
 
-    __slots__ = ("_term_runs", "finalized_index", "tail")
+    __slots__ = ("_term_runs", "finalized_index", "last_entry")
 
     def __init__(self, boundary: SnapshotMeta = NO_SNAPSHOT) -> None:
         # Entries up to this index are *final*: a snapshot covers them, so they can never be replaced.
         self.finalized_index = Index(0)
         # The last entry, or the boundary if the log is empty.
-        self.tail: Entry | SnapshotMeta = boundary
+        self.last_entry: Entry | SnapshotMeta = boundary
         self._term_runs = [_TermRun(boundary.index, boundary.term)]
 
     @property
     def last_position(self) -> SnapshotMeta:
         """The index, term and timestamp of the last entry, or the boundary if the log is empty."""
-        last = self.tail
+        last = self.last_entry
         return SnapshotMeta(last.index, last.term, last.time_ms)
 
     def term_at(self, index: Index) -> Term | None:
         """Return the term of the entry or boundary at ``index``, or None if ``index`` is out of range."""
         run_offset = self._find_term_run(index)
-        if run_offset is None or index > self.tail.index:
+        if run_offset is None or index > self.last_entry.index:
             return None
         return self._term_runs[run_offset].term
 
@@ -104,14 +104,14 @@ class LogTermTracker:
 
         Return False, and change nothing, if the entry would leave a gap or replace a final entry.
         """
-        if not self.finalized_index < entry.index <= self.tail.index + 1:
+        if not self.finalized_index < entry.index <= self.last_entry.index + 1:
             return False
         runs = self._term_runs
         while runs and runs[-1].first_index >= entry.index:
             runs.pop()
         if not runs or runs[-1].term != entry.term:
             runs.append(_TermRun(entry.index, entry.term))
-        self.tail = entry
+        self.last_entry = entry
         return True
 
     def try_set_boundary(self, boundary: SnapshotMeta) -> bool:
@@ -130,15 +130,15 @@ class LogTermTracker:
             self._drop_terms_before(boundary.index)
         else:
             self._term_runs = [_TermRun(boundary.index, boundary.term)]
-        is_log_empty = not has_boundary_entry or boundary.index == self.tail.index
+        is_log_empty = not has_boundary_entry or boundary.index == self.last_entry.index
         if is_log_empty:
-            self.tail = boundary
+            self.last_entry = boundary
         self.finalized_index = boundary.index
         return True
 
     def finalize_through(self, index: Index) -> None:
         """Mark the entries up to ``index`` as final, because a snapshot covers them."""
-        self.finalized_index = max(self.finalized_index, min(index, self.tail.index))
+        self.finalized_index = max(self.finalized_index, min(index, self.last_entry.index))
         self._drop_terms_before(self.finalized_index)
 
     def _find_term_run(self, index: Index) -> int | None:
@@ -170,7 +170,7 @@ class RecoveredLog:
     @property
     def is_repairing(self) -> bool:
         """Whether entries were lost to corruption, and the log hasn't yet caught up with its former end."""
-        return LogEnd.from_entry(self.term_tracker.tail) < self.log_end_before_repair
+        return LogEnd.from_entry(self.term_tracker.last_entry) < self.log_end_before_repair
 
     def set_start_position(self, position: SnapshotMeta) -> None:
         """Make the log begin after ``position``, because the earlier segments were removed."""
@@ -226,7 +226,7 @@ class WalRecoveryState:
     # All segments, in order.
     segments: list[SegmentInfo] = field(default_factory=list)
     # The scan of the last segment, or None if there are no segments.
-    last_scan: SegmentScan | None = None
+    last_scan: SegmentScanner | None = None
     batch_count: int = 0
     # The number of records, excluding the COMMIT record that ends each batch.
     record_count: int = 0
@@ -246,9 +246,9 @@ class WalRecoveryState:
     @property
     def torn_tail_bytes(self) -> int:
         """The size of the torn batch, which was never acknowledged."""
-        return self.last_scan.torn_bytes if self.last_scan else 0
+        return self.last_scan.torn_write_bytes if self.last_scan else 0
 
-    def replay_segment(self, scan: SegmentScan) -> None:
+    def replay_segment(self, scan: SegmentScanner) -> None:
         """Replay the batches of the next segment. After compaction, the first may start at any log index."""
         header = scan.header
         is_first_after_compaction = not self.segments and header.number > 1
@@ -261,7 +261,7 @@ class WalRecoveryState:
         self.segments.append(SegmentInfo(scan.path, preceding_position))
         self.last_scan = scan
         # Look up the method only once, because the loop runs for every record.
-        apply_record = self.apply_record
+        apply_record = self.replay_record
         try:
             for batch in scan.read_batches():
                 for record in batch.records:
@@ -274,67 +274,67 @@ class WalRecoveryState:
         finally:
             self.total_bytes += scan.valid_bytes
 
-    def _check_first_index(self, scan: SegmentScan) -> None:
+    def _check_first_index(self, scan: SegmentScanner) -> None:
         """Raise ``CorruptionError`` unless the segment begins right after the log replayed so far."""
         last_index = self.log.term_tracker.last_position.index
         if scan.header.first_index != last_index + 1:
             problem = (
                 f"begins at index {scan.header.first_index}, but the previous segment ends at {last_index}"
             )
-            raise corruption_error(scan.path, 0, problem)
+            raise make_corruption_error(scan.path, 0, problem)
 
-    def apply_record(self, path: Path, record: WalRecord) -> None:
+    def replay_record(self, path: Path, record: WalRecord) -> None:
         """Replay an intact record. Raises ``FatalNodeError`` if it contradicts earlier records."""
         try:
             if record.type == RecordType.ENTRY:
-                self._apply_entry(path, record, decode_entry(record))
+                self._replay_entry_record(path, record, decode_entry(record))
             elif record.type == RecordType.HARD_STATE:
-                self.log.hard_state = decode_hard_state(record)
+                self.log.hard_state = decode_hard_state_record(record)
                 # If a repair is still in progress, a LOST record follows and sets this again.
                 self.log.log_end_before_repair = NOTHING_LOST
             elif record.type == RecordType.LOST:
-                self.log.log_end_before_repair = decode_lost_log_end(record)
+                self.log.log_end_before_repair = decode_lost_log_end_record(record)
             elif record.type == RecordType.BOOT:
-                self._apply_boot(path, record, decode_boot_record(record))
+                self._replay_boot_record(path, record, decode_boot_record(record))
             elif record.type == RecordType.POSITION:
-                self._apply_position(path, record, decode_position_record(record))
+                self._replay_position_record(path, record, decode_position_record(record))
             elif record.type == RecordType.BOUNDARY:
-                self._apply_boundary(path, record, decode_position_record(record))
+                self._replay_boundary_record(path, record, decode_position_record(record))
             else:
                 raise UnknownFormatError(f"a record of type {record.type}")
         except UnknownFormatError as error:
-            raise newer_format_error(path, record.offset, str(error)) from None
+            raise make_newer_format_error(path, record.offset, str(error)) from None
 
-    def _apply_boot(self, path: Path, record: WalRecord, incarnation: int) -> None:
+    def _replay_boot_record(self, path: Path, record: WalRecord, incarnation: int) -> None:
         if incarnation < self.incarnation:
             problem = f"incarnation {incarnation} follows {self.incarnation}"
-            raise corruption_error(path, record.offset, problem)
+            raise make_corruption_error(path, record.offset, problem)
         if incarnation >= MAX_INCARNATION:
             problem = f"incarnation {incarnation} exceeds the limit"
-            raise corruption_error(path, record.offset, problem)
+            raise make_corruption_error(path, record.offset, problem)
         self.incarnation = incarnation
 
-    def _apply_boundary(self, path: Path, record: WalRecord, boundary: SnapshotMeta) -> None:
+    def _replay_boundary_record(self, path: Path, record: WalRecord, boundary: SnapshotMeta) -> None:
         finalized_index = self.log.term_tracker.finalized_index
         if not self.log.try_set_boundary(boundary):
             problem = (
                 f"a boundary at {boundary.index}@{boundary.term} "
                 f"follows a conflicting boundary at {finalized_index}"
             )
-            raise corruption_error(path, record.offset, problem)
+            raise make_corruption_error(path, record.offset, problem)
 
-    def _apply_entry(self, path: Path, record: WalRecord, entry: Entry) -> None:
-        previous_last = self.log.term_tracker.tail
+    def _replay_entry_record(self, path: Path, record: WalRecord, entry: Entry) -> None:
+        previous_last = self.log.term_tracker.last_entry
         if not self.log.try_append_or_replace(entry):
             problem = f"entry {entry.index} comes after entry {previous_last.index}"
-            raise corruption_error(path, record.offset, problem)
+            raise make_corruption_error(path, record.offset, problem)
         entries = self.log.entries
         previous_term = entries[-2].term if len(entries) > 1 else self.log.boundary.term
         if entry.term < previous_term:
             problem = f"entry {entry.index} has term {entry.term}, but the previous entry has {previous_term}"
-            raise corruption_error(path, record.offset, problem)
+            raise make_corruption_error(path, record.offset, problem)
 
-    def _apply_position(self, path: Path, record: WalRecord, position: SnapshotMeta) -> None:
+    def _replay_position_record(self, path: Path, record: WalRecord, position: SnapshotMeta) -> None:
         """Replay a POSITION record, which says where the log ended before the current segment."""
         last_position = self.log.term_tracker.last_position
         if self.awaits_start_position:
@@ -344,17 +344,17 @@ class WalRecoveryState:
                 f"the log is at {position.index}@{position.term} here, but the previous segment ends at "
                 f"{last_position.index}@{last_position.term}"
             )
-            raise corruption_error(path, record.offset, problem)
+            raise make_corruption_error(path, record.offset, problem)
         self.segments[-1].preceding_position = position
 
 
-def scan_segments(files: FileSystem, directory: Path, owner: FileOwner | None) -> Iterator[SegmentScan]:
+def scan_segments(files: FileSystem, directory: Path, owner: FileOwner | None) -> Iterator[SegmentScanner]:
     """Yield a scan for each segment. The caller must exhaust each scan before requesting the next.
 
     All segments must have the cluster and node ids in ``owner`` or, if that is None, those of the first
     segment.
     """
-    paths = consecutive_segment_paths(directory, files.list_directory(directory))
+    paths = require_consecutive_segments(directory, files.list_directory(directory))
     expected_batch_number: int | None = None
     for path in paths:
         data = files.read(path)
@@ -366,13 +366,13 @@ def scan_segments(files: FileSystem, directory: Path, owner: FileOwner | None) -
                 f"begins with batch {header.first_batch_number}, but the previous segment "
                 f"ends at {expected_batch_number - 1}"
             )
-            raise corruption_error(path, 0, problem)
-        scan = SegmentScan(path, data, header, is_last=path == paths[-1])
+            raise make_corruption_error(path, 0, problem)
+        scan = SegmentScanner(path, data, header, is_last=path == paths[-1])
         yield scan
         expected_batch_number = scan.next_batch_number
 
 
-def recover(files: FileSystem, directory: Path, owner: FileOwner) -> WalRecoveryState:
+def recover_wal(files: FileSystem, directory: Path, owner: FileOwner) -> WalRecoveryState:
     """Replay all segments in ``directory``, and return the recovered state.
 
     Raises ``FatalNodeError`` with exit code 65 for corruption, 73 or 74 if the disk fails, or 78 for another

@@ -109,10 +109,10 @@ def plan_repair(files: FileSystem, directory: Path, identity: NodeIdentity) -> R
     another node's files.
     """
     with translate_disk_errors(directory, "reading the log"):
-        fragments = read_log_fragments(files, directory, identity.file_owner)
-    manifest, _ = try_read_manifest(files, directory, identity.file_owner)
+        fragments = read_log_fragments(files, directory, identity.file_header_ids)
+    manifest, _ = try_read_manifest(files, directory, identity.file_header_ids)
     bounds = _find_old_log_upper_bounds(directory, identity, manifest, fragments[-1])
-    snapshots = SnapshotStore(files, directory, identity.file_owner)
+    snapshots = SnapshotStore(files, directory, identity.file_header_ids)
     snapshot, encoded_membership = _find_newest_intact_snapshot(snapshots)
     incarnations = [manifest.incarnation if manifest else 0]
     incarnations += [fragment.incarnation or 0 for fragment in fragments]
@@ -145,14 +145,14 @@ def _find_old_log_upper_bounds(
     """
     hard_state = last_fragment.hard_state
     term = Term(0) if hard_state is None else hard_state.current_term
-    fragment_end = LogEnd.from_entry(last_fragment.tail or NO_SNAPSHOT)
+    fragment_end = LogEnd.from_entry(last_fragment.last_position or NO_SNAPSHOT)
     # An earlier repair may still be unfinished.
     log_end = max(fragment_end, last_fragment.log_end_before_repair)
     if hard_state is not None and not _is_log_truncated(directory, manifest, last_fragment):
         # The end of the log survived, and includes the term and vote (the hard state).
         if last_fragment.incarnation is not None and last_fragment.incarnation < identity.incarnation.number:
             raise UnrepairableLogError("the log is an older copy")
-        if last_fragment.tail is None:
+        if last_fragment.last_position is None:
             # The last entry is unknown, so assume the highest possible index in this term.
             log_end = max(log_end, LogEnd(term, Index(MAX_NUMBER)))
         return _OldLogUpperBounds(term, log_end)
@@ -285,7 +285,7 @@ def _check_new_log_fits(files: FileSystem, directory: Path, needed_bytes: int) -
         )
 
 
-def remove_discarded_files(files: FileSystem, directory: Path, owner: FileOwner) -> None:
+def finish_discarding_log_and_snapshots(files: FileSystem, directory: Path, owner: FileOwner) -> None:
     """Finish deleting the snapshots and segments that the node began to discard because its disk was full.
 
     Call this after a ``DiscardedLogError``, to free space for the repair.
@@ -294,7 +294,7 @@ def remove_discarded_files(files: FileSystem, directory: Path, owner: FileOwner)
     """
     snapshots = SnapshotStore(files, directory, owner)
     snapshots.remove_all()
-    snapshots.discard_marker.remove_all_but_last_segment()
+    snapshots.log_discard_marker.remove_all_but_last_segment()
 
 
 def _split_into_batches(entries: Sequence[Entry]) -> list[tuple[Entry, ...]]:

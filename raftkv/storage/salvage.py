@@ -29,13 +29,13 @@ from raftkv.storage.record import (
     WalRecord,
     decode_boot_record,
     decode_entry,
-    decode_hard_state,
-    decode_lost_log_end,
+    decode_hard_state_record,
+    decode_lost_log_end_record,
     decode_position_record,
     find_commit_records,
     read_record,
 )
-from raftkv.storage.scan import SegmentScan
+from raftkv.storage.scan import SegmentScanner
 from raftkv.storage.segment import (
     CorruptionError,
     FileOwner,
@@ -64,10 +64,10 @@ class LogFragment:
     # Consecutive entries, up to the end of the log as of the fragment's last record.
     entries: list[Entry] = field(default_factory=list)
     # The scan of the last segment whose end this fragment reaches.
-    last_scan: SegmentScan | None = None
+    last_scan: SegmentScanner | None = None
 
     @property
-    def tail(self) -> Entry | SnapshotMeta | None:
+    def last_position(self) -> Entry | SnapshotMeta | None:
         """The last entry or, without entries, the position at which the log ends. None if that is unknown."""
         return self.entries[-1] if self.entries else self.boundary
 
@@ -88,20 +88,20 @@ class LogFragment:
         has_snapshot_entry = 0 <= offset < len(self.entries) and self.entries[offset].term == snapshot.term
         return self.entries[offset + 1 :] if has_snapshot_entry else ()
 
-    def apply_record(self, record: WalRecord) -> None:
+    def replay_record(self, record: WalRecord) -> None:
         """Replay the next record.
 
         Raises ``UnrepairableLogError`` if it contradicts earlier records, or ``UnknownFormatError``.
         """
         match record.type:
             case RecordType.ENTRY:
-                self._apply_entry(decode_entry(record))
+                self._replay_entry(decode_entry(record))
             case RecordType.HARD_STATE:
-                self.hard_state = decode_hard_state(record)
+                self.hard_state = decode_hard_state_record(record)
                 # If entries are still missing after an earlier repair, a LOST record follows.
                 self.log_end_before_repair = NOTHING_LOST
             case RecordType.LOST:
-                self.log_end_before_repair = decode_lost_log_end(record)
+                self.log_end_before_repair = decode_lost_log_end_record(record)
             case RecordType.BOOT:
                 self.incarnation = decode_boot_record(record)
             case RecordType.BOUNDARY:
@@ -111,20 +111,20 @@ class LogFragment:
             case RecordType.POSITION:
                 # A new segment records where the log ended when the segment was created.
                 position = decode_position_record(record)
-                if self.tail is None:
+                if self.last_position is None:
                     self.boundary = position
-                elif LogEnd.from_entry(self.tail) != LogEnd.from_entry(position):
+                elif LogEnd.from_entry(self.last_position) != LogEnd.from_entry(position):
                     raise UnrepairableLogError(f"intact records disagree about entry {position.index}")
             case _:
                 raise UnknownFormatError(f"a record of type {record.type}")
 
-    def _apply_entry(self, entry: Entry) -> None:
+    def _replay_entry(self, entry: Entry) -> None:
         """Append ``entry``, replacing any entries at or after its index."""
         while self.entries and self.entries[-1].index >= entry.index:
             self.entries.pop()
         if self.boundary is not None and self.boundary.index >= entry.index:
             self.boundary = None
-        previous = self.tail
+        previous = self.last_position
         if previous is not None and (entry.index != previous.index + 1 or entry.term < previous.term):
             raise UnrepairableLogError(f"intact records disagree about entry {entry.index}")
         self.entries.append(entry)
@@ -163,7 +163,7 @@ def _salvage_all_segments(files: FileSystem, directory: Path, owner: FileOwner) 
             # The new fragment's starting position is known only if it is the very beginning of the log.
             fragments.append(LogFragment(boundary=NO_SNAPSHOT if header.first_index == 1 else None))
         _, last_name = segments[-1]
-        scan = SegmentScan(path, data, header, is_last=name == last_name)
+        scan = SegmentScanner(path, data, header, is_last=name == last_name)
         _salvage_segment(scan, fragments)
         fragments[-1].last_scan = scan
         expected_segment_number = number + 1
@@ -171,13 +171,13 @@ def _salvage_all_segments(files: FileSystem, directory: Path, owner: FileOwner) 
     return fragments
 
 
-def _salvage_segment(scan: SegmentScan, fragments: list[LogFragment]) -> None:
+def _salvage_segment(scan: SegmentScanner, fragments: list[LogFragment]) -> None:
     """Replay a segment's intact records into the last fragment, and add a fragment at each corruption."""
     while True:
         try:
             for batch in scan.read_batches():
                 for record in batch.records:
-                    fragments[-1].apply_record(record)
+                    fragments[-1].replay_record(record)
             return
         except CorruptionError:
             fragments.append(LogFragment())
@@ -185,7 +185,7 @@ def _salvage_segment(scan: SegmentScan, fragments: list[LogFragment]) -> None:
             return
 
 
-def _try_resume_after_corruption(scan: SegmentScan, fragment: LogFragment) -> bool:
+def _try_resume_after_corruption(scan: SegmentScanner, fragment: LogFragment) -> bool:
     """Advance ``scan`` past the next COMMIT record, replaying the intact end of its batch into ``fragment``.
 
     Return False if no usable COMMIT record follows, in which case the rest of the segment is lost.
@@ -193,14 +193,14 @@ def _try_resume_after_corruption(scan: SegmentScan, fragment: LogFragment) -> bo
     for commit_record, commit in find_commit_records(scan.data, scan.valid_bytes, scan.header.salt):
         if commit.batch_number >= scan.next_batch_number:
             for record in _records_after_corruption(scan, commit_record.offset):
-                fragment.apply_record(record)
+                fragment.replay_record(record)
             scan.valid_bytes = commit_record.end
             scan.next_batch_number = commit.batch_number + 1
             return True
     return False
 
 
-def _records_after_corruption(scan: SegmentScan, commit_offset: int) -> Sequence[WalRecord]:
+def _records_after_corruption(scan: SegmentScanner, commit_offset: int) -> Sequence[WalRecord]:
     """Return the records between a batch's last corrupt record and its COMMIT record at ``commit_offset``.
 
     The result is empty if the record boundaries up to that offset can't be established.

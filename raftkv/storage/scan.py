@@ -49,7 +49,12 @@ from raftkv.storage.record import (
     find_commit_records,
     read_record,
 )
-from raftkv.storage.segment import FILE_HEADER_BYTES, SegmentHeader, corruption_error, newer_format_error
+from raftkv.storage.segment import (
+    FILE_HEADER_BYTES,
+    SegmentHeader,
+    make_corruption_error,
+    make_newer_format_error,
+)
 
 # The defects that mean that the file ends before the batch does.
 _TRUNCATION_DEFECTS = (RecordDefect.NO_COMMIT, RecordDefect.HEADER_TRUNCATED, RecordDefect.PAYLOAD_TRUNCATED)
@@ -63,7 +68,7 @@ class RecordBatch(NamedTuple):
     commit_record: WalRecord
 
 
-class SegmentScan:
+class SegmentScanner:
     """A single pass over a segment. ``read_batches`` advances it, and records where and why it stopped."""
 
     def __init__(self, path: Path, data: bytes, header: SegmentHeader, *, is_last: bool) -> None:
@@ -80,15 +85,15 @@ class SegmentScan:
         self.torn_write_error: BadRecordError | None = None
 
     @property
-    def torn_bytes(self) -> int:
+    def torn_write_bytes(self) -> int:
         """The size of the torn batch, excluding any unused space after it; 0 if there is no torn batch."""
         if not self.torn_write_error:
             return 0
-        used_data = self.data if self.lacks_trailing_zeros else self.data.rstrip(b"\0")
+        used_data = self.data if self.ends_without_padding else self.data.rstrip(b"\0")
         return len(used_data) - self.valid_bytes
 
     @property
-    def lacks_trailing_zeros(self) -> bool:
+    def ends_without_padding(self) -> bool:
         """Whether the file ends within a batch or right after one, instead of with unused space."""
         if self.torn_write_error:
             return self.torn_write_error.defect in _TRUNCATION_DEFECTS
@@ -112,7 +117,7 @@ class SegmentScan:
                 if self._is_clean_end(error):
                     return
                 if not self._is_torn_write(error):
-                    raise corruption_error(self.path, error.offset, error.defect.value) from None
+                    raise make_corruption_error(self.path, error.offset, error.defect.value) from None
                 self.torn_write_error = error
                 return
             self._check_commit_record(record, len(records))
@@ -124,13 +129,13 @@ class SegmentScan:
         try:
             commit = decode_commit_record(record)
         except UnknownFormatError as error:
-            raise newer_format_error(self.path, record.offset, str(error)) from None
+            raise make_newer_format_error(self.path, record.offset, str(error)) from None
         if commit.batch_number != self.next_batch_number:
             problem = f"batch {self.next_batch_number} expected, found {commit.batch_number}"
-            raise corruption_error(self.path, record.offset, problem)
+            raise make_corruption_error(self.path, record.offset, problem)
         if commit.record_count != record_count:
             problem = f"a batch has {record_count} records, but its commit record says {commit.record_count}"
-            raise corruption_error(self.path, record.offset, problem)
+            raise make_corruption_error(self.path, record.offset, problem)
 
     def _is_clean_end(self, error: BadRecordError) -> bool:
         """Return whether only zeros follow the last complete batch."""
@@ -157,7 +162,7 @@ class SegmentScan:
         for record, commit in find_commit_records(self.data, error.offset, self.header.salt):
             if commit.batch_number > batch_number:
                 evidence = f"batch {commit.batch_number} was committed later, at byte {record.offset}"
-                raise corruption_error(self.path, error.offset, f"{error.defect.value}, but {evidence}")
+                raise make_corruption_error(self.path, error.offset, f"{error.defect.value}, but {evidence}")
             if commit.batch_number == batch_number:
                 batch_commit = record, commit
             # Ignore the COMMIT record of an earlier batch: it is part of a client value that contains a copy

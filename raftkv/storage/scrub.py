@@ -20,12 +20,12 @@ from raftkv.errors import FatalNodeError
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import IDENTITY_NAME, read_identity
 from raftkv.storage.manifest import MANIFEST_NAME, read_manifest, try_read_manifest
-from raftkv.storage.scan import SegmentScan
+from raftkv.storage.scan import SegmentScanner
 from raftkv.storage.segment import (
     FILE_HEADER_BYTES,
     CorruptionError,
-    corruption_error,
     decode_segment_header,
+    make_corruption_error,
     parse_segment_names,
     translate_disk_errors,
 )
@@ -94,7 +94,7 @@ def _list_directory(files: FileSystem, directory: Path) -> list[str]:
 
 def _check_identity(files: FileSystem, directory: Path) -> Iterator[int]:
     if read_identity(files, directory) is None:
-        raise corruption_error(directory / IDENTITY_NAME, 0, "the file is missing")
+        raise make_corruption_error(directory / IDENTITY_NAME, 0, "the file is missing")
     yield 0
 
 
@@ -110,7 +110,7 @@ def _check_manifest(files: FileSystem, directory: Path) -> Iterator[int]:
 def _check_sealed_segment(files: FileSystem, path: Path, next_path: Path) -> Iterator[int]:
     """Verify a sealed segment, and check that no batch is missing between it and the next segment."""
     data = files.read(path)
-    scan = SegmentScan(path, data, decode_segment_header(data, path), is_last=False)
+    scan = SegmentScanner(path, data, decode_segment_header(data, path), is_last=False)
     yield from _scan_incrementally(scan)
     try:
         file = files.open(next_path)
@@ -124,27 +124,27 @@ def _check_sealed_segment(files: FileSystem, path: Path, next_path: Path) -> Ite
         # This error will be reported when the next segment is checked.
         return
     if next_batch_number != scan.next_batch_number:
-        raise corruption_error(path, scan.valid_bytes, f"batch {scan.next_batch_number} is missing")
+        raise make_corruption_error(path, scan.valid_bytes, f"batch {scan.next_batch_number} is missing")
 
 
 def _check_active_segment(files: FileSystem, path: Path, durable_bytes: int) -> Iterator[int]:
     # The WAL may have removed this segment in the meantime, but only after creating a newer one. If only
     # older segments remain, it was lost.
     if all(name < path.name for _, name in parse_segment_names(files.list_directory(path.parent))):
-        raise corruption_error(path, 0, "the newest segment is missing")
+        raise make_corruption_error(path, 0, "the newest segment is missing")
     # Read only the durable part. Slicing the whole file instead would copy the segment while blocking all
     # other threads.
     with closing(files.open(path)) as file:
         data = file.read(durable_bytes)
     # All of this data was synced, so no defect may be excused as an interrupted (torn) write. With
     # ``is_last=False``, the scan reports every defect as corruption.
-    scan = SegmentScan(path, data, decode_segment_header(data, path), is_last=False)
+    scan = SegmentScanner(path, data, decode_segment_header(data, path), is_last=False)
     yield from _scan_incrementally(scan)
     if scan.valid_bytes != durable_bytes:
-        raise corruption_error(path, scan.valid_bytes, f"batch {scan.next_batch_number} is missing")
+        raise make_corruption_error(path, scan.valid_bytes, f"batch {scan.next_batch_number} is missing")
 
 
-def _scan_incrementally(scan: SegmentScan) -> Iterator[int]:
+def _scan_incrementally(scan: SegmentScanner) -> Iterator[int]:
     """Run ``scan`` to its end, yielding the number of bytes checked in each step."""
     checked_bytes = 0
     for batch in scan.read_batches():

@@ -77,10 +77,10 @@ class SegmentHeader:
 
     @property
     def file_name(self) -> str:
-        return segment_name(self.number, self.first_index)
+        return format_segment_name(self.number, self.first_index)
 
 
-def segment_name(number: int, first_index: int) -> str:
+def format_segment_name(number: int, first_index: int) -> str:
     return f"wal-{number:010}-{first_index:020}.log"
 
 
@@ -91,10 +91,10 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
 
 def decode_segment_header(data: bytes, path: Path) -> SegmentHeader:
     """Decode the segment header at the start of ``data``, read from ``path``. Raises ``FatalNodeError``."""
-    owner, specific_fields = decode_file_header(_HEADER_LAYOUT, _MAGIC, data, path, corruption_error)
+    owner, specific_fields = decode_file_header(_HEADER_LAYOUT, _MAGIC, data, path, make_corruption_error)
     header = SegmentHeader(owner, *specific_fields)
     if header.file_name != path.name:
-        raise corruption_error(
+        raise make_corruption_error(
             path, 0, f"according to its header, the name of the file is {header.file_name}"
         )
     return header
@@ -143,7 +143,7 @@ def decode_file_header(
             EXIT_CONFIG,
         )
     if version > FORMAT_VERSION:
-        raise newer_format_error(path, _VERSION_OFFSET, f"format version {version}")
+        raise make_newer_format_error(path, _VERSION_OFFSET, f"format version {version}")
     try:
         if node_id_length > _MAX_NODE_ID_BYTES:
             raise ValueError(node_id_length)
@@ -176,7 +176,7 @@ def parse_segment_names(names: Sequence[str]) -> list[tuple[int, str]]:
     return sorted((int(match[1]), name) for name in names if (match := _SEGMENT_NAME_PATTERN.fullmatch(name)))
 
 
-def consecutive_segment_paths(directory: Path, names: Sequence[str]) -> list[Path]:
+def require_consecutive_segments(directory: Path, names: Sequence[str]) -> list[Path]:
     """Return the paths of the segments among ``names``, in order.
 
     Raises ``FatalNodeError`` if a segment number is missing or duplicated.
@@ -188,11 +188,11 @@ def consecutive_segment_paths(directory: Path, names: Sequence[str]) -> list[Pat
     for expected, (number, name) in enumerate(segments, start=first_number):
         if number != expected:
             problem = f"segment {expected} is missing" if number > expected else "is duplicated"
-            raise corruption_error(directory / name, 0, f"segment {number}: {problem}")
+            raise make_corruption_error(directory / name, 0, f"segment {number}: {problem}")
     return [directory / name for _, name in segments]
 
 
-def temporary_segment_names(names: Sequence[str]) -> list[str]:
+def filter_temporary_segment_names(names: Sequence[str]) -> list[str]:
     """Return the names of unfinished segments left by a crash.
 
     These files never got their final names, so nothing depends on them.
@@ -218,18 +218,18 @@ class CorruptionError(FatalNodeError):
         # The offset of the bad record, or 0 for the header.
         self.offset = offset
         self.problem = problem
-        self.finding = self._format_finding()
+        self.finding = self._describe_problem()
         super().__init__(f"{self.finding}. Nothing was changed. {self.advice}", EXIT_CORRUPT)
 
-    def _format_finding(self) -> str:
+    def _describe_problem(self) -> str:
         return f"{self.path}: damaged at byte {self.offset}: {self.problem}"
 
 
-def corruption_error(path: Path, offset: int, problem: str) -> CorruptionError:
+def make_corruption_error(path: Path, offset: int, problem: str) -> CorruptionError:
     return CorruptionError(path, offset, problem)
 
 
-def newer_format_error(path: Path, offset: int, description: str) -> FatalNodeError:
+def make_newer_format_error(path: Path, offset: int, description: str) -> FatalNodeError:
     return FatalNodeError(
         f"{path}: byte {offset}: {description} was written by a newer version of raftkv; use that version",
         EXIT_CONFIG,
@@ -243,7 +243,7 @@ NO_SPACE_ADVICE = "The disk or its quota is full: free some space, or enlarge it
 _RESOURCE_ERRNOS = frozenset({errno.ENOMEM, errno.EMFILE, errno.ENFILE})
 
 
-def disk_failure_error(
+def make_disk_failure_error(
     path: Path, operation: str, error: OSError, consequence: str = _DEFAULT_CONSEQUENCE
 ) -> FatalNodeError:
     """Convert an ``OSError`` to a ``FatalNodeError`` whose message states ``operation`` and ``consequence``.
@@ -266,4 +266,4 @@ def translate_disk_errors(
     try:
         yield
     except OSError as error:
-        raise disk_failure_error(path, operation, error, consequence) from error
+        raise make_disk_failure_error(path, operation, error, consequence) from error

@@ -47,9 +47,9 @@ from raftkv.storage.segment import (
     FileOwner,
     check_owner,
     decode_file_header,
-    disk_failure_error,
     encode_file_header,
-    newer_format_error,
+    make_disk_failure_error,
+    make_newer_format_error,
 )
 
 MAX_CHUNK_BYTES = 64 << 20
@@ -128,7 +128,7 @@ class CorruptSnapshotError(CorruptionError):
     """A snapshot file is corrupt. An older snapshot may still be usable."""
 
 
-def snapshot_name(meta: SnapshotMeta) -> str:
+def snapshot_file_name(meta: SnapshotMeta) -> str:
     return f"snapshot-{meta.index:020}-{meta.term:020}.snap"
 
 
@@ -147,7 +147,7 @@ class SnapshotWriter:
         """
         self._files = files
         self._space_reserve = DiskSpaceReserve(files, temp_path.parent)
-        self._final_path = temp_path.with_name(snapshot_name(meta))
+        self._final_path = temp_path.with_name(snapshot_file_name(meta))
         self._temp_path = temp_path
         self._encoder = SnapshotEncoder(owner, meta)
         self._synced_bytes = 0
@@ -155,7 +155,7 @@ class SnapshotWriter:
         self._file: AppendFile | None = None
         try:
             header = self._encoder.encode_header(extra)
-            with self._close_on_disk_error():
+            with self._handle_disk_errors():
                 self._file = files.create(temp_path)
                 self._write_encoded(header)
         except Exception:
@@ -170,7 +170,7 @@ class SnapshotWriter:
     def append(self, chunk: bytes) -> None:
         """Append a chunk. This blocks on a sync every ``SYNC_INTERVAL_BYTES``."""
         file = self._require_open_file()
-        with self._close_on_disk_error():
+        with self._handle_disk_errors():
             self._write_encoded(self._encoder.encode_chunk(chunk))
             if self.size_bytes - self._synced_bytes >= SYNC_INTERVAL_BYTES:
                 file.sync()
@@ -179,7 +179,7 @@ class SnapshotWriter:
     def finish(self) -> Path:
         """Make the snapshot durable under its final name, and return its path."""
         file = self._require_open_file()
-        with self._close_on_disk_error():
+        with self._handle_disk_errors():
             self._write_encoded(self._encoder.encode_trailer())
             file.sync()
             self._close()
@@ -217,13 +217,13 @@ class SnapshotWriter:
         return self._file
 
     @contextmanager
-    def _close_on_disk_error(self) -> Iterator[None]:
+    def _handle_disk_errors(self) -> Iterator[None]:
         """Convert an ``OSError`` in the block to a ``FatalNodeError``, and close the file if one occurs."""
         try:
             yield
         except OSError as error:
             self._close()
-            raise disk_failure_error(
+            raise make_disk_failure_error(
                 self._temp_path, "writing a snapshot", error, "the snapshot is aborted"
             ) from error
 
@@ -267,7 +267,7 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
             )
             index, term, time_ms = meta_fields
             self.meta = SnapshotMeta(Index(index), Term(term), time_ms)
-            if verify_file_name and (name := snapshot_name(self.meta)) != path.name:
+            if verify_file_name and (name := snapshot_file_name(self.meta)) != path.name:
                 raise CorruptSnapshotError(path, 0, f"according to its header, the file's name is {name}")
             self.offset = FILE_HEADER_BYTES
             if owner is not None:
@@ -324,7 +324,7 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
         if self._running_crc != checksum:
             raise CorruptSnapshotError(self.path, record_offset, "a record doesn't match its checksum")
         if record_type not in _KNOWN_RECORD_TYPES:
-            raise newer_format_error(self.path, record_offset, f"a record of type {record_type}")
+            raise make_newer_format_error(self.path, record_offset, f"a record of type {record_type}")
         self.offset = record_offset + len(header) + length
         return record_type, payload
 
@@ -333,7 +333,7 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
         try:
             return self._file.read(size_bytes)
         except OSError as error:
-            raise disk_failure_error(self.path, "reading a snapshot", error) from error
+            raise make_disk_failure_error(self.path, "reading a snapshot", error) from error
 
     def close(self) -> None:
         self._file.close()

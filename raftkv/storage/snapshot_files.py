@@ -15,7 +15,7 @@ from raftkv.storage.datadir import DiskSpaceReserve
 from raftkv.storage.discard_marker import LogDiscardMarker
 from raftkv.storage.files import DiskUsage, FileSystem
 from raftkv.storage.segment import TEMPORARY_SUFFIX, FileOwner, parse_segment_names, translate_disk_errors
-from raftkv.storage.snapshot import CorruptSnapshotError, SnapshotReader, SnapshotWriter, snapshot_name
+from raftkv.storage.snapshot import CorruptSnapshotError, SnapshotReader, SnapshotWriter, snapshot_file_name
 
 QUARANTINE_SUFFIX = ".damaged"
 
@@ -50,7 +50,7 @@ class SnapshotStore:
         return DiskSpaceReserve(self._files, self._directory)
 
     @property
-    def discard_marker(self) -> LogDiscardMarker:
+    def log_discard_marker(self) -> LogDiscardMarker:
         """The marker file that a node creates before it discards its log and snapshots on a full disk."""
         return LogDiscardMarker(self._files, self._directory)
 
@@ -61,7 +61,7 @@ class SnapshotStore:
         """
         if self._owner is None:
             raise ValueError("a snapshot needs an owner")
-        temp_name = f"{snapshot_name(meta)}.{next(self._temp_file_numbers)}{TEMPORARY_SUFFIX}"
+        temp_name = f"{snapshot_file_name(meta)}.{next(self._temp_file_numbers)}{TEMPORARY_SUFFIX}"
         return SnapshotWriter(self._files, self._owner, self._directory / temp_name, meta, extra)
 
     def list_paths(self) -> list[Path]:
@@ -117,9 +117,7 @@ class SnapshotStore:
 
     def remove_all(self) -> int:
         """Remove all complete snapshots and all quarantined files, and return how many were removed."""
-        return self._remove_files(
-            [name for name in self._list_directory() if _is_snapshot_or_quarantined_file(name)]
-        )
+        return self._remove_files([name for name in self._list_directory() if _is_discardable_file(name)])
 
     def discardable_bytes(self) -> int:
         """Return the space that the node could free by discarding its data in favor of a new snapshot.
@@ -128,7 +126,7 @@ class SnapshotStore:
         """
         names = self._list_directory()
         segments = [name for _, name in parse_segment_names(names)]
-        discardable = [*filter(_is_snapshot_or_quarantined_file, names), *segments[:-1]]
+        discardable = [*filter(_is_discardable_file, names), *segments[:-1]]
         with translate_disk_errors(self._directory, "reading the size of a file"):
             return sum(self._files.size_bytes(self._directory / name) for name in discardable)
 
@@ -150,7 +148,7 @@ class SnapshotStore:
         return new_path
 
     def _snapshot_path(self, meta: SnapshotMeta) -> Path:
-        return self._directory / snapshot_name(meta)
+        return self._directory / snapshot_file_name(meta)
 
     def _list_directory(self) -> list[str]:
         with translate_disk_errors(self._directory, "looking for snapshots"):
@@ -165,7 +163,7 @@ class SnapshotStore:
         return len(names)
 
 
-def _is_snapshot_or_quarantined_file(name: str) -> bool:
+def _is_discardable_file(name: str) -> bool:
     """Return whether ``name`` is a snapshot or any quarantined file, including a WAL segment."""
     return _is_snapshot(name) or name.endswith(QUARANTINE_SUFFIX)
 

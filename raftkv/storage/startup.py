@@ -27,8 +27,8 @@ from raftkv.storage.datadir import DiskSpaceReserve
 from raftkv.storage.discard_marker import DiscardedLogError
 from raftkv.storage.files import FileSystem, is_out_of_space
 from raftkv.storage.manifest import check_log_not_truncated, try_read_manifest
-from raftkv.storage.recovery import WalRecoveryState, recover
-from raftkv.storage.segment import FileOwner, corruption_error
+from raftkv.storage.recovery import WalRecoveryState, recover_wal
+from raftkv.storage.segment import FileOwner, make_corruption_error
 from raftkv.storage.snapshot import CorruptSnapshotError
 from raftkv.storage.snapshot_files import SnapshotStore
 from raftkv.storage.wal import SEGMENT_BYTES, Wal
@@ -82,7 +82,7 @@ def open_storage(
     directory belongs to another node.
     """
     owner = FileOwner(cluster_id, node_id)
-    recovery, manifest_problem = recover_and_check_truncation(files, directory, owner)
+    recovery, manifest_problem = recover_log_and_check_truncation(files, directory, owner)
     snapshots = SnapshotStore(files, directory, owner)
     choice = choose_snapshot(snapshots, recovery)
     # Do this before writing anything, because temporary files may have filled the disk.
@@ -102,21 +102,21 @@ def open_storage(
     for corruption in choice.corruption_errors:
         snapshots.quarantine(corruption.path)
     # The log has no gap now, so any marker from discarding it on a full disk is obsolete.
-    snapshots.discard_marker.remove()
+    snapshots.log_discard_marker.remove()
     quarantine_reasons = tuple(
         f"{error.path}: byte {error.offset}: {error.problem}" for error in choice.corruption_errors
     )
     return OpenedStorage(wal, recovery, snapshots, choice.snapshot, quarantine_reasons, manifest_problem)
 
 
-def recover_and_check_truncation(
+def recover_log_and_check_truncation(
     files: FileSystem, directory: Path, owner: FileOwner
 ) -> tuple[WalRecoveryState, str]:
-    """Recover the log like ``recover``, but also raise ``TruncatedLogError`` if its end is missing.
+    """Recover the log like ``recover_wal``, but also raise ``TruncatedLogError`` if its end is missing.
 
     Return the recovered state, and a description of any problem with the manifest ("" if there is none).
     """
-    recovery = recover(files, directory, owner)
+    recovery = recover_wal(files, directory, owner)
     manifest, manifest_problem = try_read_manifest(files, directory, owner)
     check_log_not_truncated(directory, manifest, recovery.last_scan, recovery.incarnation)
     if not recovery.segments:
@@ -147,7 +147,7 @@ def choose_snapshot(snapshots: SnapshotStore, recovery: WalRecoveryState) -> Sna
     paths = snapshots.list_paths()
     log = recovery.log
     if paths and not recovery.segments:
-        raise corruption_error(
+        raise make_corruption_error(
             paths[0], 0, "the log of this snapshot is missing, and with it the node's votes"
         )
     corruption_errors: list[CorruptSnapshotError] = []
@@ -159,11 +159,11 @@ def choose_snapshot(snapshots: SnapshotStore, recovery: WalRecoveryState) -> Sna
             continue
         if _log_continues_snapshot(recovery, meta):
             return SnapshotChoice(meta, tuple(corruption_errors))
-        raise _log_gap_error(
+        raise _make_log_gap_error(
             snapshots, corruption_errors, recovery, f"the previous snapshot ends at {meta.index}@{meta.term}"
         )
     if log.boundary.index > 0:
-        raise _log_gap_error(snapshots, corruption_errors, recovery, "there is no snapshot before it")
+        raise _make_log_gap_error(snapshots, corruption_errors, recovery, "there is no snapshot before it")
     return SnapshotChoice(None, tuple(corruption_errors))
 
 
@@ -177,7 +177,7 @@ def _log_continues_snapshot(recovery: WalRecoveryState, snapshot: SnapshotMeta) 
     return log.boundary.index <= snapshot.index
 
 
-def _log_gap_error(
+def _make_log_gap_error(
     snapshots: SnapshotStore,
     snapshot_errors: Sequence[CorruptSnapshotError],
     recovery: WalRecoveryState,
@@ -187,14 +187,14 @@ def _log_gap_error(
     boundary = recovery.log.boundary
     gap = f"the log begins after entry {boundary.index}@{boundary.term}, and {reason}"
     if snapshot_errors:
-        return corruption_error(
+        return make_corruption_error(
             snapshot_errors[0].path,
             snapshot_errors[0].offset,
             f"{snapshot_errors[0].problem}; without it {gap}",
         )
-    if snapshots.discard_marker.exists():
+    if snapshots.log_discard_marker.exists():
         return DiscardedLogError(recovery.segments[0].path, 0, gap)
-    return corruption_error(recovery.segments[0].path, 0, gap)
+    return make_corruption_error(recovery.segments[0].path, 0, gap)
 
 
 def _align_log_with_snapshot(wal: Wal, recovery: WalRecoveryState, snapshot: SnapshotMeta) -> None:

@@ -59,12 +59,12 @@ from raftkv.storage.record import (
     encode_boundary_record,
     encode_commit_record,
     encode_entry_parts,
-    encode_hard_state,
-    encode_lost_log_end,
+    encode_hard_state_record,
+    encode_lost_log_end_record,
     encode_position_record,
 )
 from raftkv.storage.recovery import NO_HARD_STATE, SegmentInfo, WalRecoveryState
-from raftkv.storage.scan import SegmentScan
+from raftkv.storage.scan import SegmentScanner
 from raftkv.storage.segment import (
     EXIT_CORRUPT,
     EXIT_INVARIANT,
@@ -72,9 +72,9 @@ from raftkv.storage.segment import (
     TEMPORARY_SUFFIX,
     FileOwner,
     SegmentHeader,
-    disk_failure_error,
     encode_segment_header,
-    temporary_segment_names,
+    filter_temporary_segment_names,
+    make_disk_failure_error,
 )
 
 # The default size limit, at which a segment is sealed.
@@ -171,7 +171,7 @@ class Wal:
         repeats_hard_state: bool = False,
         first_segment_number: int = 1,
     ) -> Wal:
-        """Open the log for appending, given the result of ``recover``.
+        """Open the log for appending, given the result of ``recover_wal``.
 
         The caller must hold the lock on ``directory``. On return, both the recovered state and the new
         incarnation number are durable. If ``recovery`` has no segments, a segment with the number
@@ -185,10 +185,10 @@ class Wal:
             wal = Wal(files, directory, owner, segment_bytes, recovery)
             # Clean up only now that the data has been verified, because a node that rejects its data
             # directory must leave the directory unchanged.
-            for name in temporary_segment_names(files.list_directory(directory)):
+            for name in filter_temporary_segment_names(files.list_directory(directory)):
                 files.unlink(directory / name)
         except OSError as error:
-            raise disk_failure_error(directory, "removing a temporary file", error) from error
+            raise make_disk_failure_error(directory, "removing a temporary file", error) from error
         wal._repeats_hard_state = repeats_hard_state
         if recovery.last_scan is None:
             wal._create_segment(first_segment_number)
@@ -219,13 +219,13 @@ class Wal:
         active_before_check = self._active_path_and_file_id
         path, file_id = active_before_check
         if self._files.file_id(self._directory) != self._directory_id:
-            raise self._file_lost_error(self._directory, "the data directory")
+            raise self._make_file_lost_error(self._directory, "the data directory")
         # Ignore a mismatch if the active segment changed during the check: the writer thread may have started
         # a new segment and removed the old one.
         if self._files.file_id(path) != file_id and self._active_path_and_file_id is active_before_check:
-            raise self._file_lost_error(path, "the current log file")
+            raise self._make_file_lost_error(path, "the current log file")
 
-    def _file_lost_error(self, path: Path, description: str) -> FatalNodeError:
+    def _make_file_lost_error(self, path: Path, description: str) -> FatalNodeError:
         return FatalNodeError(
             f"{path}: {description} was deleted, moved or replaced while the node ran. The node stops, and "
             "may have lost writes that it has acknowledged. If it was moved, move it back. If not, it is "
@@ -248,7 +248,7 @@ class Wal:
 
         - ``EXIT_CORRUPT`` if ``check_files_not_replaced`` fails during segment rotation.
         - ``EXIT_INVARIANT`` if the entries would leave a gap, or replace entries that are final because a
-          snapshot covers them (``finalize_and_remove_through``). No part of the batch is written.
+          snapshot covers them (``compact_through``). No part of the batch is written.
         - ``EXIT_UNUSABLE`` or ``EXIT_DISK`` if the disk is full or fails.
         """
         self._require_open_file()
@@ -278,11 +278,11 @@ class Wal:
             file.sync()
         except OSError as error:
             self.close()
-            raise disk_failure_error(self._active_path, "fdatasync", error) from error
+            raise make_disk_failure_error(self._active_path, "fdatasync", error) from error
         self._has_unsynced_batch = False
         self.synced_path_and_offset = self._active_path, self._written_bytes
 
-    def finalize_and_remove_through(self, index: Index) -> int:
+    def compact_through(self, index: Index) -> int:
         """Make the entries through ``index`` final, and remove the oldest segments that hold no later entry.
 
         Return the number of segments removed.
@@ -319,7 +319,7 @@ class Wal:
                 self._files.sync_directory(self._directory)
             except OSError as error:
                 self.close()
-                raise disk_failure_error(path, "removing a segment", error) from error
+                raise make_disk_failure_error(path, "removing a segment", error) from error
             removed_count += 1
         return removed_count
 
@@ -383,17 +383,17 @@ class Wal:
             if boundary is not None:
                 has_boundary_entry = tracker.term_at(boundary.index) == boundary.term
                 if not tracker.try_set_boundary(boundary):
-                    raise self._invariant_error(f"a boundary at {boundary.index}@{boundary.term}")
+                    raise self._make_invariant_error(f"a boundary at {boundary.index}@{boundary.term}")
             for entry in write.entries:
                 # Fast path: nearly every entry extends the log within the same term.
-                if entry.index == tracker.tail.index + 1 and entry.term == tracker.tail.term:
-                    tracker.tail = entry
+                if entry.index == tracker.last_entry.index + 1 and entry.term == tracker.last_entry.term:
+                    tracker.last_entry = entry
                 elif not tracker.try_append_or_replace(entry):
-                    raise self._invariant_error(f"entry {entry.index}")
+                    raise self._make_invariant_error(f"entry {entry.index}")
             validated.append(replace(write, boundary=None) if has_boundary_entry else write)
         return validated
 
-    def _invariant_error(self, description: str) -> FatalNodeError:
+    def _make_invariant_error(self, description: str) -> FatalNodeError:
         return FatalNodeError(
             f"{self._active_path}: broken invariant: {description} would follow entry "
             f"{self._term_tracker.last_position.index}; no part of its batch was written",
@@ -424,11 +424,13 @@ class Wal:
         HARD_STATE record, or recovery would conclude that no entries are missing. Once the log has grown back
         to that point, this method clears ``_log_end_before_repair``.
         """
-        records = [encode_hard_state(self._salt, self._hard_state)]
+        records = [encode_hard_state_record(self._salt, self._hard_state)]
         if self._log_end_before_repair is not NOTHING_LOST:
-            is_still_repairing = LogEnd.from_entry(self._term_tracker.tail) < self._log_end_before_repair
+            is_still_repairing = (
+                LogEnd.from_entry(self._term_tracker.last_entry) < self._log_end_before_repair
+            )
             if is_still_repairing:
-                records.append(encode_lost_log_end(self._salt, self._log_end_before_repair))
+                records.append(encode_lost_log_end_record(self._salt, self._log_end_before_repair))
             else:
                 self._log_end_before_repair = NOTHING_LOST
         return records
@@ -476,7 +478,7 @@ class Wal:
             except OSError as error:
                 if not self._wait_if_disk_full(error):
                     self.close()
-                    raise disk_failure_error(self._active_path, "writing", error) from error
+                    raise make_disk_failure_error(self._active_path, "writing", error) from error
                 file.rewind(self._written_bytes)
         self._written_bytes += len(batch)
         self._has_unsynced_batch = True
@@ -498,7 +500,7 @@ class Wal:
             max_term = Term(min(max_term + MANIFEST_TERM_HEADROOM, MAX_NUMBER))
             max_log_end = LogEnd(max_term, Index(MAX_NUMBER))
         else:
-            max_log_end = max(LogEnd.from_entry(self._term_tracker.tail), self._log_end_before_repair)
+            max_log_end = max(LogEnd.from_entry(self._term_tracker.last_entry), self._log_end_before_repair)
         manifest = WalManifest(
             incarnation=self.incarnation,
             segment_number=header.number,
@@ -516,7 +518,9 @@ class Wal:
                 # Retrying is safe even after a failed sync, because each attempt rewrites the whole file.
                 if not self._wait_if_disk_full(error):
                     self.close()
-                    raise disk_failure_error(self._directory / MANIFEST_NAME, "writing", error) from error
+                    raise make_disk_failure_error(
+                        self._directory / MANIFEST_NAME, "writing", error
+                    ) from error
         self._manifest_max_term = max_term
 
     def _needs_new_segment(self, needed_bytes: int) -> bool:
@@ -570,7 +574,7 @@ class Wal:
             self._sealed_segments.append(self._active_segment)
         self._active_segment = SegmentInfo(self._active_path, last_position)
 
-    def _rewrite_last_segment(self, scan: SegmentScan) -> None:
+    def _rewrite_last_segment(self, scan: SegmentScanner) -> None:
         """Copy the last segment to a new file without its torn tail, and record the new incarnation."""
         self._active_header = scan.header
         self._active_path = scan.path
@@ -585,9 +589,9 @@ class Wal:
         except FatalNodeError as error:
             if not is_out_of_space(error):
                 raise
-            self._rewrite_in_place(valid_data, scan.torn_bytes, boot_batch)
+            self._rewrite_last_segment_in_place(valid_data, scan.torn_write_bytes, boot_batch)
 
-    def _rewrite_in_place(self, valid_data: bytes, torn_bytes: int, boot_batch: bytes) -> None:
+    def _rewrite_last_segment_in_place(self, valid_data: bytes, torn_bytes: int, boot_batch: bytes) -> None:
         """Rewrite the last segment in place, as a fallback when the disk has no space for a copy.
 
         ``valid_data`` is written again, and the ``torn_bytes`` after it are zeroed. Then ``boot_batch``,
@@ -609,7 +613,7 @@ class Wal:
             self._active_path_and_file_id = self._active_path, self._files.file_id(self._active_path)
         except OSError as error:
             self.close()
-            raise disk_failure_error(self._active_path, "rewriting the last segment", error) from error
+            raise make_disk_failure_error(self._active_path, "rewriting the last segment", error) from error
         self._written_bytes = len(valid_data) + len(boot_batch)
 
     def _write_segment_atomically(self, content: bytes, needed_bytes: int = 0) -> None:
@@ -629,7 +633,7 @@ class Wal:
             except OSError as error:
                 self.close()
                 if not self._wait_if_disk_full(error):
-                    raise disk_failure_error(temp_path, "writing a new segment", error) from error
+                    raise make_disk_failure_error(temp_path, "writing a new segment", error) from error
         try:
             self._require_open_file().sync()
             self._files.rename(temp_path, self._active_path)
@@ -637,7 +641,7 @@ class Wal:
             self._files.sync_directory(self._directory)
         except OSError as error:
             self.close()
-            raise disk_failure_error(temp_path, "writing a new segment", error) from error
+            raise make_disk_failure_error(temp_path, "writing a new segment", error) from error
         self._written_bytes = len(content)
 
     def _resize_to_full_capacity(self, content_bytes: int, needed_bytes: int = 0) -> None:

@@ -2,7 +2,7 @@
 
 Environment variables point new clients at the test's cluster. That alone isn't enough, because a client may
 already exist, or may take its endpoints from the program's settings. An allowlist therefore blocks requests
-to all other endpoints. It is ``allowed_endpoints.current``: comma-separated URLs, or None while isolation is
+to all other endpoints. It is ``allowed_endpoints.allowlist``: comma-separated URLs, or None while isolation is
 off.
 """
 
@@ -35,7 +35,7 @@ def isolate_clients(endpoints: str | None, inherited_env: Mapping[str, str]) -> 
     ``_REAL_CLUSTER_VARIABLES`` is unset only if it still has its inherited value, so values set by the tests
     are preserved.
     """
-    saved_allowlist = allowed_endpoints.current
+    saved_allowlist = allowed_endpoints.allowlist
     inherited_variables = [
         name
         for name in _REAL_CLUSTER_VARIABLES
@@ -49,7 +49,7 @@ def isolate_clients(endpoints: str | None, inherited_env: Mapping[str, str]) -> 
     try:
         yield
     finally:
-        allowed_endpoints.current = saved_allowlist
+        allowed_endpoints.allowlist = saved_allowlist
         for name, value in saved_env.items():
             if value is None:
                 os.environ.pop(name, None)
@@ -62,8 +62,8 @@ def isolate_clients(endpoints: str | None, inherited_env: Mapping[str, str]) -> 
 @contextmanager
 def suspend_isolation() -> Iterator[None]:
     """Let clients use any endpoint within the block. The test's cluster remains the default."""
-    was_isolated = allowed_endpoints.current is not None
-    allowed_endpoints.current = None
+    was_isolated = allowed_endpoints.allowlist is not None
+    allowed_endpoints.allowlist = None
     os.environ.pop(allowed_endpoints.ALLOWLIST_VARIABLE, None)
     try:
         yield
@@ -84,10 +84,10 @@ def disallow_test_cluster(endpoints: str) -> None:
 
 def _refresh_allowed_endpoints() -> None:
     """Update the allowlist if isolation is active."""
-    if allowed_endpoints.current is not None:
+    if allowed_endpoints.allowlist is not None:
         _allow_only_test_endpoints()
 
 
 def _allow_only_test_endpoints() -> None:
     """Set the allowlist for this process and, through the environment, for its children."""
-    allowed_endpoints.current = os.environ[allowed_endpoints.ALLOWLIST_VARIABLE] = ",".join(_test_endpoints)
+    allowed_endpoints.allowlist = os.environ[allowed_endpoints.ALLOWLIST_VARIABLE] = ",".join(_test_endpoints)

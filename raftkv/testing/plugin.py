@@ -74,7 +74,7 @@ def _initialize_isolation_once(config: pytest.Config) -> None:
         # Isolate twice: first so that the nodes don't inherit a real cluster's settings, and again to make
         # the new cluster the default for clients.
         _enter_isolation(config, session_stack)
-        cluster = session_stack.enter_context(_new_cluster(config))
+        cluster = session_stack.enter_context(_create_local_cluster(config))
         config.stash[_SESSION_CLUSTER] = cluster
         config.stash[_DEFAULT_CLUSTER] = cluster
         _enter_isolation(config, session_stack)
@@ -88,7 +88,7 @@ def _enter_isolation(config: pytest.Config, stack: ExitStack) -> None:
     stack.enter_context(isolate_clients(endpoints, config.stash[_INHERITED_ENV]))
 
 
-def _new_cluster(config: pytest.Config) -> LocalCluster:
+def _create_local_cluster(config: pytest.Config) -> LocalCluster:
     from raftkv.testing.cluster import LocalCluster  # noqa: PLC0415 - slow
 
     return LocalCluster(int(config.getini("raftkv_nodes")))
@@ -128,7 +128,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None]:
 
     # A simulated test needs no isolation, because its endpoints are simulated too.
     is_exempt = (
-        isolation_mode == "off" or item.get_closest_marker(_NOT_ISOLATED_MARKER) or _is_simulated(item)
+        isolation_mode == "off" or item.get_closest_marker(_NOT_ISOLATED_MARKER) or _is_simulated_test(item)
     )
     with ExitStack() as test_stack:
         config.stash[_TEST_EXIT_STACK] = None if is_exempt else test_stack
@@ -155,7 +155,7 @@ def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, Any,
             _enter_isolation(request.config, test_stack)
 
 
-def _is_simulated(item: pytest.Item) -> bool:
+def _is_simulated_test(item: pytest.Item) -> bool:
     """Return whether the test is decorated with ``@simulate``, which sets this attribute."""
     return hasattr(getattr(item, "function", None), "is_simulated")
 
@@ -163,7 +163,7 @@ def _is_simulated(item: pytest.Item) -> bool:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Record how to select a simulated test, for the replay command in its failure report."""
     options.current.test_selector = ""
-    if _is_simulated(item):
+    if _is_simulated_test(item):
         path = os.path.relpath(item.path, item.config.invocation_params.dir)
         options.current.test_selector = f"{path}::{item.nodeid.partition('::')[2]}"
 
@@ -187,7 +187,7 @@ def raftkv_cluster(pytestconfig: pytest.Config) -> Iterator[LocalCluster]:
     if _SESSION_CLUSTER in pytestconfig.stash:
         yield pytestconfig.stash[_SESSION_CLUSTER]
         return
-    with _new_cluster(pytestconfig) as cluster:
+    with _create_local_cluster(pytestconfig) as cluster:
         yield cluster
 
 

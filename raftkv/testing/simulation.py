@@ -24,7 +24,7 @@ from rich.console import Console
 
 from raftkv.base.durations import Duration, to_seconds
 from raftkv.base.signatures import get_signature
-from raftkv.sim.explain.diagram import render_story
+from raftkv.sim.explain.diagram import render_sequence_diagram
 from raftkv.sim.programs.calls import observe_client_calls
 from raftkv.sim.programs.host import NotSimulated
 from raftkv.sim.programs.run import ProgramRun
@@ -33,7 +33,7 @@ from raftkv.sim.programs.services import ServiceError
 from raftkv.sim.programs.sim import Sim, SimTestFunction
 from raftkv.sim.report import gc_disabled
 from raftkv.sim.shrink import minimize_faults
-from raftkv.sim.world.story import Story, StoryEvent, encode_stories
+from raftkv.sim.world.story import RecordedTrace, StoryEvent, encode_traces
 from raftkv.testing import options
 from raftkv.testing.options import PYTHON_VERSION, ReplaySpec
 from raftkv.verify import write_history
@@ -178,7 +178,11 @@ class _SimulatedTestRunner:
                 )
             else:
                 original_run = self._run_seeds_until_failure(count_or_replay)
-                run = original_run if original_run.failure is None else self._minimize_faults(original_run)
+                run = (
+                    original_run
+                    if original_run.failure is None
+                    else self._rerun_with_minimal_faults(original_run)
+                )
         # Minimizing reruns the seed. If that didn't reproduce the failure, report the original run.
         is_repeatable = _get_failure_kind(run) == _get_failure_kind(original_run)
         run = run if is_repeatable else original_run
@@ -222,7 +226,7 @@ class _SimulatedTestRunner:
                 del run
             return self._run_seed(seed_count - 1)
 
-    def _minimize_faults(self, failed_run: ProgramRun) -> ProgramRun:
+    def _rerun_with_minimal_faults(self, failed_run: ProgramRun) -> ProgramRun:
         """Rerun the seed without the faults that its failure turns out not to need, and return that run."""
 
         def try_faults(fault_numbers: frozenset[int]) -> list[int] | None:
@@ -255,7 +259,7 @@ def _build_failure_error(run: ProgramRun, *, is_repeatable: bool) -> SimulationF
     console = Console(width=_REPORT_WIDTH, color_system=None, force_jupyter=False, highlight=False)
     parts = [
         f"Seed {run.seed} fails {faults_text}:\n  {run.failure}",
-        render_story(_build_abridged_story(run), console),
+        render_sequence_diagram(_build_abridged_story(run), console),
     ]
     if (cause := run.failure.__cause__) is not None:
         error = traceback.TracebackException.from_exception(cause)
@@ -278,9 +282,9 @@ def _build_failure_error(run: ProgramRun, *, is_repeatable: bool) -> SimulationF
     return SimulationFailed("\n\n".join(parts), str(replay))
 
 
-def _build_abridged_story(run: ProgramRun) -> Story:
+def _build_abridged_story(run: ProgramRun) -> RecordedTrace:
     """Return a run's story, reduced if long to its end, early state changes and the steps around faults."""
-    story = replace(run.build_story(title=""), failure="The test fails.")
+    story = replace(run.build_timeline(title=""), failure="The test fails.")
     steps = story.steps
     if len(steps) <= _MAX_UNABRIDGED_STEPS:
         return story
@@ -310,9 +314,9 @@ def _build_abridged_story(run: ProgramRun) -> Story:
 
 def _save_trace_and_history(run: ProgramRun, directory: Path, title: str) -> None:
     name = re.sub(r"\W+", "-", title).strip("-")
-    story = run.build_story(f"{title}, seed {run.seed}")
+    story = run.build_timeline(f"{title}, seed {run.seed}")
     directory.mkdir(parents=True, exist_ok=True)
-    (directory / f"{name}.trace.json").write_text(encode_stories([story]), encoding="utf-8")
+    (directory / f"{name}.trace.json").write_text(encode_traces([story]), encoding="utf-8")
     history = "".join(write_history(run.history.to_operations()))
     (directory / f"{name}.history.jsonl").write_text(history, encoding="utf-8")
 

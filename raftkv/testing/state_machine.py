@@ -75,7 +75,7 @@ def check_state_machine(
         # Attributes that differ even between identical runs, such as locks, can't be compared.
         attributes = {name: value for name, value in _get_attributes(original).items() if name not in ignore}
         comparable_names = [
-            name for name in attributes if _is_equal(attributes[name], getattr(twin, name, None))
+            name for name in attributes if _safe_equals(attributes[name], getattr(twin, name, None))
         ]
         for problem, instance in ((round_trip_message, restored), (leftover_state_message, follower)):
             for name in comparable_names:
@@ -103,7 +103,7 @@ def _get_attributes(instance: object) -> dict[str, Any]:
     return state or {}
 
 
-def _is_equal(left: object, right: object) -> bool:
+def _safe_equals(left: object, right: object) -> bool:
     try:
         return bool(left == right)
     except (TypeError, ValueError):
@@ -112,5 +112,5 @@ def _is_equal(left: object, right: object) -> bool:
 
 
 def _assert_equal(problem: str, subject: str, expected: object, actual: object) -> None:
-    if not _is_equal(expected, actual):
+    if not _safe_equals(expected, actual):
         raise AssertionError(f"{problem}: {subject} is {actual!r:.1000} instead of {expected!r:.1000}")

@@ -30,7 +30,7 @@ None and ``ValueError`` mean the same as for ``BootstrapRequestHandler``.
 """
 
 
-async def _respond_not_ready(request: bytes) -> None:
+async def _default_archive_request_handler(request: bytes) -> None:
     return None
 
 
@@ -77,7 +77,7 @@ class PeerCallbacks:
     on_peer_lost: Callable[[NodeId], None]
     on_snapshot_offer: SnapshotOfferHandler = lambda sender, offer: None
     on_bootstrap_request: BootstrapRequestHandler = lambda request: None
-    on_archive_request: ArchiveRequestHandler = _respond_not_ready
+    on_archive_request: ArchiveRequestHandler = _default_archive_request_handler
     on_bulk_link_up: Callable[[NodeId], None] = lambda peer: None
     on_link_change: Callable[[NodeId, str, bool], None] = lambda node, direction, up: None
     on_other_cluster_hello: Callable[[Hello], None] = lambda hello: None

@@ -76,9 +76,7 @@ async def _require_node_certificate(request: web.Request, handler: Handler) -> w
 
 
 @web.middleware
-async def _reject_browsers_and_explain_wrong_port(
-    request: web.Request, handler: Handler
-) -> web.StreamResponse:
+async def _reject_misdirected_requests(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Reject browsers, and point clients that use the wrong port to the right one.
 
     Browsers send ``Origin`` with every POST and WebSocket handshake, and peers never do. Browsers also send
@@ -93,7 +91,7 @@ async def _reject_browsers_and_explain_wrong_port(
         raise web.HTTPNotFound(text=text) from None
 
 
-class _AdmissionProtocol(asyncio.Protocol):
+class _ConnectionTrackingProtocol(asyncio.Protocol):
     """Calls ``on_connection`` for a new connection, and then hands the connection to aiohttp's server."""
 
     def __init__(self, on_connection: Callable[[asyncio.Transport], None], server: web.Server) -> None:
@@ -122,7 +120,7 @@ class PeerHttpServer:
             middlewares=[
                 _log_handler_errors,
                 _require_node_certificate,
-                _reject_browsers_and_explain_wrong_port,
+                _reject_misdirected_requests,
             ],
             client_max_size=MAX_REQUEST_BYTES,
         )
@@ -150,7 +148,8 @@ class PeerHttpServer:
         certificates = self._certificates
         get_tls_context = None if certificates is None else lambda: certificates.current.peer_port
         self._acceptor = TcpAcceptor(
-            partial(_AdmissionProtocol, self._admit_connection, runner.server), tls=get_tls_context
+            partial(_ConnectionTrackingProtocol, self._track_unidentified_connection, runner.server),
+            tls=get_tls_context,
         )
         try:
             await self._acceptor.open(host, port)
@@ -163,7 +162,7 @@ class PeerHttpServer:
         self._runner = runner
         return self._acceptor.port
 
-    def _admit_connection(self, transport: asyncio.Transport) -> None:
+    def _track_unidentified_connection(self, transport: asyncio.Transport) -> None:
         """Track a new connection. At the limit, first prune closed connections, then evict the oldest."""
         if len(self._unidentified_connections) >= MAX_UNIDENTIFIED_CONNECTIONS:
             self._unidentified_connections = {

@@ -32,7 +32,7 @@ class ObservedPut:
 
 
 @dataclass(slots=True)
-class RevisionGaps:
+class MissingRevisions:
     """The missing revisions of a history, and the writes of unknown outcome that may have produced them.
 
     Attributes:
@@ -70,7 +70,7 @@ def match_missing_revisions(
     completed: list[Operation],
     unknown_writes: list[Operation],
     external_revisions: Collection[int] = frozenset(),
-) -> RevisionGaps:
+) -> MissingRevisions:
     """Match missing revisions to ``unknown_writes``, or raise ``LinearizabilityViolation``.
 
     ``writes_by_revision`` holds only completed writes. ``completed`` holds all completed operations,
@@ -88,10 +88,10 @@ def match_missing_revisions(
         return first_response_times_s[bisect_left(revisions, revision)]
 
     # Step 1: assign a write to each missing revision whose key is known.
-    gaps = RevisionGaps(
+    gaps = MissingRevisions(
         _collect_observed_puts(writes_by_revision, completed, external_revisions, find_call_deadline_s)
     )
-    unmatched = _find_unmatched_unknown_writes(gaps.observed_puts, unknown_writes)
+    unmatched = _match_observed_puts(gaps.observed_puts, unknown_writes)
 
     # Step 2: check that enough writes are left for the other missing revisions.
     max_revision = revisions[-1] if revisions else 0
@@ -173,7 +173,7 @@ def _iter_observed_items(completed: list[Operation]) -> Iterator[tuple[bytes, It
                 yield from ((key, item, operation) for key, item in items)
 
 
-def _find_unmatched_unknown_writes(
+def _match_observed_puts(
     observed_puts: dict[int, ObservedPut], unknown_writes: list[Operation]
 ) -> list[Operation]:
     """Match each observed put to one of ``unknown_writes``, and return the writes that are left.

@@ -89,7 +89,7 @@ def check(
     # Check the keys with the fewest operations first, because they are the quickest.
     for key in sorted(operations_by_key, key=lambda key: len(operations_by_key[key])):
         key_operations = operations_by_key[key]
-        resolved = _resolve_unknown_puts([op.single_key for op in key_operations])
+        resolved = _mark_observed_puts_completed([op.single_key for op in key_operations])
         verdict = _check_key(key, _LinearizationSearch(resolved, model, deadline_s, cache_bytes))
         if verdict.result is not CheckResult.LINEARIZABLE:
             # Report the original operations, not the per-key reads and resolved puts derived from them.
@@ -123,7 +123,7 @@ def _expand_page_to_reads(operation: Operation, keys: Sequence[bytes]) -> Iterat
             yield key, replace(operation, action=Get(key), result=ReadResult(items.get(key), result.revision))
 
 
-def _resolve_unknown_puts(operations: list[Operation]) -> list[Operation]:
+def _mark_observed_puts_completed(operations: list[Operation]) -> list[Operation]:
     """Turn each unknown put whose value was read into a completed put that returns with the first such read.
 
     All ``operations`` are on one key. A read of the value proves that the put was applied, which saves the
@@ -201,7 +201,7 @@ class _LinearizedSet(NamedTuple):
     # Bit i is set if the i-th unknown write is linearized.
     unknown_bits: int
     # How many of the operations that have a revision are linearized, and thus the rank of the next one.
-    chain_position: int
+    next_revision_rank: int
 
 
 _NOTHING_LINEARIZED = _LinearizedSet(0, 0, 0, 0)
@@ -244,15 +244,15 @@ class _LinearizationSearch:
         self._max_cache_entries = max(1, cache_bytes // (_CACHE_ENTRY_BYTES + len(self.unknown_writes) // 8))
         # Element i is the earliest call time in ``completed[i:]``. A scan for eligible operations can stop at
         # i if even that call is too late.
-        self._earliest_calls_s = list(accumulate((op.call for op in reversed(self.completed)), min))
-        self._earliest_calls_s.reverse()
+        self._earliest_call_times = list(accumulate((op.call for op in reversed(self.completed)), min))
+        self._earliest_call_times.reverse()
         # Operations whose responses report a revision must be linearized in that order. Others have no rank.
         indexes_by_revision = self._sort_indexes_by_revision() if model.orders_by_revision else []
-        self._revision_chain = [self.completed[index] for index in indexes_by_revision]
-        self._chain_positions: list[int | None] = [None] * len(self.completed)
+        self._revision_order = [self.completed[index] for index in indexes_by_revision]
+        self._revision_ranks: list[int | None] = [None] * len(self.completed)
         for rank, index in enumerate(indexes_by_revision):
-            self._chain_positions[index] = rank
-        self._previous_equivalent_masks = self._compute_previous_equivalent_masks()
+            self._revision_ranks[index] = rank
+        self._earlier_equivalent_write_bits = self._find_earlier_equivalent_write_bits()
         # A circular doubly linked list of the completed operations that aren't linearized yet.
         self._sentinel = len(self.completed)
         self._next: list[int] = []
@@ -267,7 +267,7 @@ class _LinearizationSearch:
         }
         return sorted(sort_keys, key=lambda index: sort_keys[index])
 
-    def _compute_previous_equivalent_masks(self) -> list[int]:
+    def _find_earlier_equivalent_write_bits(self) -> list[int]:
         """Return, for each unknown write, the ``unknown_bits`` bit of the previous equivalent write, or 0.
 
         Writes are equivalent if they are identical, or differ only in values that nobody observed. The search
@@ -408,7 +408,7 @@ class _LinearizationSearch:
                 # Advance past all linearized operations at the front, and drop their bits.
                 first_remaining = self._next[index]
                 completed_bits >>= first_remaining - index
-            if self._chain_positions[index] is not None:
+            if self._revision_ranks[index] is not None:
                 next_revision_rank += 1
         return _LinearizedSet(first_remaining, completed_bits, unknown_bits, next_revision_rank)
 
@@ -421,10 +421,10 @@ class _LinearizationSearch:
         set.
         """
         step = self._model.step
-        next_rank = linearized.chain_position
+        next_rank = linearized.next_revision_rank
         candidates = []
         for index in self._iter_eligible_indexes():
-            if self._chain_positions[index] in (None, next_rank):
+            if self._revision_ranks[index] in (None, next_rank):
                 next_state = step(state, self.completed[index])
                 # An operation that writes nothing gains nothing from being postponed, so it is the only
                 # candidate. That doesn't apply to a put of the current value, which would change the state if
@@ -442,14 +442,16 @@ class _LinearizationSearch:
         self, state: Hashable, linearized: _LinearizedSet
     ) -> Iterator[tuple[int, Hashable]]:
         """Yield ``(index, resulting state)`` for each unknown write that can take effect next."""
-        rank = linearized.chain_position
-        next_by_revision = self._revision_chain[rank] if rank < len(self._revision_chain) else None
-        earliest_return_at_s = self._get_earliest_remaining_return_s()
+        rank = linearized.next_revision_rank
+        next_by_revision = self._revision_order[rank] if rank < len(self._revision_order) else None
+        earliest_return_at_s = self._get_earliest_remaining_return_time()
         for write_index, write in enumerate(self.unknown_writes):
             if write.call > earliest_return_at_s:
                 return
             is_linearized = linearized.unknown_bits & (1 << write_index)
-            has_unused_equivalent = self._previous_equivalent_masks[write_index] & ~linearized.unknown_bits
+            has_unused_equivalent = (
+                self._earlier_equivalent_write_bits[write_index] & ~linearized.unknown_bits
+            )
             if is_linearized or has_unused_equivalent:
                 continue
             next_state = self._model.step(state, write)
@@ -459,15 +461,15 @@ class _LinearizationSearch:
             if next_by_revision is None or self._model.can_be_followed_by(next_state, next_by_revision):
                 yield len(self.completed) + write_index, next_state
 
-    def _get_earliest_remaining_return_s(self) -> float:
+    def _get_earliest_remaining_return_time(self) -> float:
         first_remaining = self._next[self._sentinel]
         return math.inf if first_remaining == self._sentinel else self.completed[first_remaining].end
 
     def _iter_eligible_indexes(self) -> Iterator[int]:
         """Yield the index of each remaining completed operation that is eligible to come next."""
         index = self._next[self._sentinel]
-        earliest_return_at_s = self._get_earliest_remaining_return_s()
-        while index != self._sentinel and self._earliest_calls_s[index] <= earliest_return_at_s:
+        earliest_return_at_s = self._get_earliest_remaining_return_time()
+        while index != self._sentinel and self._earliest_call_times[index] <= earliest_return_at_s:
             if self.completed[index].call <= earliest_return_at_s:
                 yield index
             index = self._next[index]
@@ -480,8 +482,8 @@ class _LinearizationSearch:
         self.longest_order = tuple(operations[frame.operation_index] for frame in stack)
         stuck = [self.completed[index] for index in self._iter_eligible_indexes()]
         # Include the next operation by revision, which may have been called too late to be eligible.
-        if linearized.chain_position < len(self._revision_chain):
-            stuck.append(self._revision_chain[linearized.chain_position])
+        if linearized.next_revision_rank < len(self._revision_order):
+            stuck.append(self._revision_order[linearized.next_revision_rank])
         self.stuck_operations = tuple(dict.fromkeys(stuck))
 
     def _check_limits(self, cache_size: int) -> None:

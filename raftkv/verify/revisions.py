@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
-from raftkv.verify.gaps import RevisionGaps, match_missing_revisions
+from raftkv.verify.gaps import MissingRevisions, match_missing_revisions
 from raftkv.verify.history import (
     Condition,
     ConditionNotMet,
@@ -80,7 +80,7 @@ def _get_key(operation: Operation) -> bytes:
 
 
 def _replay_and_check_responses(
-    writes_by_revision: dict[int, Operation], completed: list[Operation], gaps: RevisionGaps
+    writes_by_revision: dict[int, Operation], completed: list[Operation], gaps: MissingRevisions
 ) -> None:
     """Replay the writes, and check every other operation after the last write that it sees."""
     replayer = _HistoryReplayer(gaps)
@@ -91,7 +91,7 @@ def _replay_and_check_responses(
         if revision in writes_by_revision:
             replayer.apply_completed_write(revision, writes_by_revision[revision])
         else:
-            replayer.apply_observed_put(revision)
+            replayer.apply_inferred_put(revision)
     for operation in non_mutating:
         replayer.check_non_mutating_operation(operation)
 
@@ -148,13 +148,13 @@ class _KnownKeyState:
 class _HistoryReplayer:
     """A model of the store that replays writes in revision order, and checks responses against its state."""
 
-    def __init__(self, gaps: RevisionGaps) -> None:
+    def __init__(self, gaps: MissingRevisions) -> None:
         self._gaps = gaps
         self._key_states: dict[bytes, _KnownKeyState] = {}
         # Sorted in ascending order.
         self._existing_keys: list[bytes] = []
 
-    def apply_observed_put(self, revision: int) -> None:
+    def apply_inferred_put(self, revision: int) -> None:
         """Check and apply a put that didn't report ``revision`` itself, but shows up in another response."""
         put = self._gaps.observed_puts[revision]
         item = self._check_version_and_infer_metadata(put.key, put.item, revision, put.observed_by)
@@ -211,14 +211,14 @@ class _HistoryReplayer:
         revision = _get_revision(operation)
         match result:
             case ReadResult(item):
-                self._check_and_record_key(_get_key(operation), item, revision, operation)
+                self._check_and_record_key_state(_get_key(operation), item, revision, operation)
             case DeleteResult():
-                self._check_and_record_key(_get_key(operation), None, revision, operation)
+                self._check_and_record_key_state(_get_key(operation), None, revision, operation)
             case ConditionNotMet(mod_revision):
                 self._check_failed_condition(mod_revision, revision, operation)
             case ListResult():
                 assert isinstance(action, List)
-                self._check_and_record_page(action, result, revision, operation)
+                self._check_and_record_list_page(action, result, revision, operation)
 
     def _check_failed_condition(self, mod_revision: int | None, revision: int, operation: Operation) -> None:
         """Check that a write was rightly rejected.
@@ -228,14 +228,14 @@ class _HistoryReplayer:
         key = _get_key(operation)
         if mod_revision is not None:
             item = None if mod_revision == 0 else Item(mod_revision=mod_revision)
-            self._check_and_record_key(key, item, revision, operation)
+            self._check_and_record_key_state(key, item, revision, operation)
         state = self._get_key_state(key)
         condition = getattr(operation.action, "condition", None)
         may_have_changed = self._may_have_changed(key, up_to_revision=revision)
         if not may_have_changed and _condition_holds(condition, state.item, if_unknown=False):
             raise self._make_violation(operation, state, "rejected, although its condition held")
 
-    def _check_and_record_key(
+    def _check_and_record_key_state(
         self, key: bytes, item: Item | None, revision: int, operation: Operation
     ) -> None:
         """Check that ``key`` can be ``item`` (None: absent) at ``revision``, and record the observation."""
@@ -256,7 +256,7 @@ class _HistoryReplayer:
             raise self._make_violation(operation, state, reason)
         self._set_key_state(key, merged, revision, operation)
 
-    def _check_and_record_page(
+    def _check_and_record_list_page(
         self, request: List, result: ListResult, revision: int, operation: Operation
     ) -> None:
         """Check a list page: its order and range, the keys that it includes and omits, and ``more``."""
@@ -267,12 +267,12 @@ class _HistoryReplayer:
             raise LinearizabilityViolation("a page has keys outside its range, or too many", operation)
 
         for key, item in result.items:
-            self._check_and_record_key(key, item, revision, operation)
+            self._check_and_record_key_state(key, item, revision, operation)
         listed_keys = set(keys)
         covered_keys, keys_beyond_page = split_keys_at_page_end(request, result, self._existing_keys)
         for key in covered_keys:
             if key not in listed_keys:
-                self._check_and_record_key(key, None, revision, operation)
+                self._check_and_record_key_state(key, None, revision, operation)
 
         # If any revision is unaccounted for, its write may have created a further key.
         if result.more and not keys_beyond_page and not self._gaps.unobserved_revisions:

@@ -19,7 +19,7 @@ from math import inf
 from typing import Any, Generic, TypeVar, cast
 from weakref import WeakSet
 
-from raftkv.sim.world.internals import running_loop, set_running_loop
+from raftkv.sim.world.internals import get_running_loop_or_none, set_running_loop
 from raftkv.sim.world.loop import ITERATION_MS, VirtualLoop
 from raftkv.sim.world.sockets import SocketNetwork
 from raftkv.sim.world.transport import SimHttpTransport
@@ -93,7 +93,7 @@ class MemoryLoop(VirtualLoop):
 
     def call(self, function: Callable[..., T], *args: object) -> T:
         """Call ``function`` now, as if from a callback of this loop."""
-        before = running_loop()
+        before = get_running_loop_or_none()
         set_running_loop(self)
         try:
             return function(*args)

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 
 import aiohttp
 
-from raftkv.config import Address, Config, parse_cluster
+from raftkv.config import Address, Config, parse_cluster_members
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.state_machine.commands.commands import BatchId, encode
 from raftkv.state_machine.commands.operations import Put
@@ -73,7 +73,7 @@ def write_data(nodes: Sequence[Node], machine: KvMachine, last: SnapshotMeta) ->
             data_dir=node.data_dir,
             listen=Address(node.host, node.port),
             peer_listen=Address(node.host, node.peer_port),
-            cluster=parse_cluster(node.cluster),
+            cluster=parse_cluster_members(node.cluster),
         )
         files = OsFileSystem()
         files.make_directory(config.data_dir)

@@ -8,7 +8,7 @@ from typing import Any
 
 from raftkv.api.http import call_socket
 from raftkv.api.http.admission import AdmissionController
-from raftkv.api.http.call_socket import SocketCallExchange, WebSocketCallHandler
+from raftkv.api.http.call_socket import WebSocketCallExchange, WebSocketCallHandler
 from raftkv.base.socket_messages import CallRequest
 from raftkv.client.http.websocket import loop_websockets
 from raftkv.client.http.websocket.dispatcher import (
@@ -102,7 +102,7 @@ def _no_overflow_to_rest() -> Patch:
             if waiting.result is None:
                 is_full = self.transport is not None and self._inflight_count >= self._protocol.max_calls
                 if not is_full:
-                    waiting.set_result_and_wake(RestFallbackRequired())
+                    waiting.set_result(RestFallbackRequired())
                 self.loop.call_later(WAIT_RESOLUTION_S, check)
 
         if (sent := original(self, request, target, headers)) is not None:
@@ -120,7 +120,7 @@ _PATCHES: dict[str, tuple[Patch, ...]] = {
     "credentials are only checked when a socket opens": (_credentials_checked_once(),),
     "calls on a socket need no permissions": (_permissions_skipped(),),
     "the cancellation of a call on a socket is ignored": (
-        (SocketCallExchange, "abandon", lambda self: None),
+        (WebSocketCallExchange, "abandon", lambda self: None),
     ),
     "a call that waits holds up its socket": ((call_socket, "MAX_CALLS", 1), _no_overflow_to_rest()),
 }

@@ -16,7 +16,7 @@ from raftkv.database import NodeDatabase
 from raftkv.server.runtime import NodeRuntime
 from raftkv.sim.node.checked_node import CheckedNode, CheckedNodeHost
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.report import SimulationReport, play_and_report
+from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.plan import SimulationPlan
 from raftkv.state_machine.commands.operations import Put
@@ -36,9 +36,7 @@ PLAN = SimulationPlan(bootstrap_window_ms=1.0)  # the nodes create the cluster t
 
 def scenario(**changes: Any) -> Callable[[Script], Scenario]:
     """Decorate a script. ``changes``: of ``PLAN``."""
-    return lambda script: (
-        lambda seed: play_and_report(ScriptedCluster(seed, replace(PLAN, **changes), script))
-    )
+    return lambda script: lambda seed: run_and_report(ScriptedCluster(seed, replace(PLAN, **changes), script))
 
 
 def checked_scenario(**changes: Any) -> Callable[[Script], Scenario]:
@@ -46,20 +44,20 @@ def checked_scenario(**changes: Any) -> Callable[[Script], Scenario]:
 
     def play(script: Script, seed: int) -> SimulationReport:
         consensus = ("raft", "paxos", "mixed")[seed % 3]
-        return play_and_report(CheckedCluster(seed, replace(PLAN, **changes), script, consensus))
+        return run_and_report(CheckedCluster(seed, replace(PLAN, **changes), script, consensus))
 
     return lambda script: partial(play, script)
 
 
 def bootstrap_scenario(script: Script) -> Scenario:
     """Decorate a script that starts the nodes itself, from empty disks. The simulator's checks are on."""
-    return lambda seed: play_and_report(_UnstartedCluster(seed, PLAN, script))
+    return lambda seed: run_and_report(_UnstartedCluster(seed, PLAN, script))
 
 
 class _UncheckedNode(CheckedNode):
     replica_class = NodeRuntime.replica_class
     _on_envelopes = NodeRuntime._on_envelopes
-    _on_fatal = NodeRuntime._on_fatal
+    _on_fatal_error = NodeRuntime._on_fatal_error
 
     def attach_to_server(self, server: CheckedNodeHost) -> None:
         self.replica = self._replica

@@ -12,7 +12,7 @@ from raftkv.state_machine.commands.results import RejectionReason, Result
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.engine.txn import TxnExecutor
-from raftkv.state_machine.idempotency.numbered_keys import ClientSessionRecord, NumberedKey, NumberedKeyTable
+from raftkv.state_machine.idempotency.numbered_keys import ClientSessionRecord, NumberedKeyTable, SequencedKey
 from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.leased_keys import LeasedKeyIndex
 from raftkv.state_machine.store.ordered import CopyOnWriteRows, OrderedRows
@@ -62,7 +62,7 @@ def _late_copies_taken() -> Patch:
     original = NumberedKeyTable.admit_write
 
     def look_up(
-        self: NumberedKeyTable, key: NumberedKey, time_ms: int
+        self: NumberedKeyTable, key: SequencedKey, time_ms: int
     ) -> StoredResult | RejectionReason | None:
         known = self._sessions.get(key.client)
         if known is not None and key.seq < known.low_watermark:
@@ -84,7 +84,7 @@ ALL: dict[str, Patch] = {
     "slices change the rows that readers see": (CopyOnWriteRows, "find_bucket", OrderedRows.find_bucket),
     "slices change the leases that readers see": (LeasedKeyIndex, "create_draft", lambda self: self),
     "a key's lease is visible without it": (MachineState, "is_lease_visible", lambda *_: True),
-    "a snapshot begins between two slices": (Driver, "wait_for_entry_boundary", _at_any_time),
+    "a snapshot begins between two slices": (Driver, "wait_until_entry_fully_applied", _at_any_time),
     "what costs too much is done in part": _done_in_part(),
     "each node goes by its own work limit": _own_limit(),
     "an entry may cost any amount": (KvMachine, "_execute_or_postpone", _never_postponed),

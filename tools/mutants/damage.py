@@ -21,7 +21,7 @@ from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.manifest import WalManifest
 from raftkv.storage.repair import RepairPlan, plan_repair
-from raftkv.storage.scan import SegmentScan
+from raftkv.storage.scan import SegmentScanner
 from raftkv.storage.segment import FileOwner
 from tools.mutants.cluster import ScriptedCluster, checked_scenario
 from tools.mutants.mutant import Mutant, Patch
@@ -67,7 +67,7 @@ def stop(cluster: ScriptedCluster, *servers: SimServer) -> None:
 
 def is_repairing(server: SimServer) -> bool:
     assert server.consensus is not None, f"{server.name} doesn't run"
-    return server.consensus.is_repairing
+    return server.consensus.is_repairing_log
 
 
 def expect_all_data(cluster: ScriptedCluster, servers: Sequence[SimServer], last: int) -> None:
@@ -183,7 +183,7 @@ def lost_membership_change(cluster: ScriptedCluster) -> None:
         )
         cluster.wait(1_000)
     members = [leader, damaged, new]
-    assert set(cluster.safety_checker.membership.voters) == {each.name for each in members}
+    assert set(cluster.safety_checker.committed_membership.voters) == {each.name for each in members}
     write(cluster, range(4, 6))
     cluster.nodes.append(new)
     stop(cluster, *members)
@@ -340,7 +340,7 @@ def _in_the_same_term(files: FileSystem, directory: Path, identity: NodeIdentity
 def _lost_end_in_memory_only() -> Patch:
     original = wal.Wal._rewrite_last_segment
 
-    def rewrite(self: wal.Wal, last: SegmentScan) -> None:
+    def rewrite(self: wal.Wal, last: SegmentScanner) -> None:
         self._log_end_before_repair = NOTHING_LOST
         original(self, last)
 
@@ -405,7 +405,7 @@ ALL = (
     ),
     Mutant(
         "a shortened segment counts as an incomplete write",
-        ((SegmentScan, "lacks_trailing_zeros", property(lambda self: False)),),
+        ((SegmentScanner, "ends_without_padding", property(lambda self: False)),),
         scenario=shortened_after_a_crash,
     ),
     Mutant(
@@ -432,12 +432,12 @@ ALL = (
     Mutant("segments grow with their batches", ((wal.Wal, "_resize_to_full_capacity", _not_extended),)),
     Mutant(
         "a damaged node votes by what is left of its log",
-        ((RaftElection, "_is_candidate_behind_pre_corruption_log", lambda self, request: False),),
+        ((RaftElection, "_candidate_lacks_lost_entries", lambda self, request: False),),
         scenario=lost_membership_change,
     ),
     Mutant(
         "a damaged node stands for election",
-        ((RaftState, "is_repairing", property(lambda self: False)),),
+        ((RaftState, "is_repairing_log", property(lambda self: False)),),
         scenario=damaged_node_is_ahead,
     ),
     Mutant(

@@ -59,7 +59,7 @@ def _forget_all(self: Progress, boundary: Index) -> None:
 
 def _own_free_bytes(voters: object, me: object, own: LocalDiskSpace, views: object) -> float:
     """A node with a full disk takes no writes, whatever the others have."""
-    return own.free_bytes
+    return own.bytes_until_low
 
 
 ALL: dict[str, Patch] = {
@@ -67,7 +67,7 @@ ALL: dict[str, Patch] = {
     "a leader resigns though no other can lead": (StepDownPolicy, "_has_healthy_quorum", _always),
     "heartbeats wait behind large entries": _one_connection(),
     "small entries overtake large ones": _small_ones_overtake(),
-    "large entries overtake small ones": (Progress, "hold_back_if_could_overtake", _at_once),
+    "large entries overtake small ones": (Progress, "defer_to_preserve_order", _at_once),
     "a leader appends copies of what it has": (Progress, "prune_forwarded_indexes", _forget_all),
     "a leader stays though its disk is nearly full": (LocalDiskSpace, "is_low", property(_never)),
     "a full disk is a full cluster": (disk_space, "majority_free_bytes", _own_free_bytes),

@@ -13,7 +13,7 @@ from raftkv.archive.archive import Archive
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.guard import ArchiveErrorGuard, FlushBatch
 from raftkv.database.history import merging, reading
-from raftkv.database.history.merging import pin_points_in_time
+from raftkv.database.history.merging import attach_history_positions
 from raftkv.database.history.point_in_time import HistoryPosition, PointInTime
 from raftkv.server.monitors import handover
 from raftkv.state_machine.engine.timeline import Timeline
@@ -26,7 +26,7 @@ def _nothing(*_: object) -> None:
 
 
 def _pinned_to_own_revisions(pages: Sequence[reading.HistoryPage]) -> tuple[PointInTime, ...]:
-    return pin_points_in_time(
+    return attach_history_positions(
         [replace(page, pins=[HistoryPosition(each) for each in page.revisions]) for page in pages]
     )
 
@@ -81,14 +81,14 @@ ALL = (
     Mutant(
         "a preview pins the revision that its member finds",
         (
-            (history_range, "pin_points_in_time", _pinned_to_own_revisions),
-            (Archive, "is_revision_exact", _always_exact),
+            (history_range, "attach_history_positions", _pinned_to_own_revisions),
+            (Archive, "is_time_lookup_exact", _always_exact),
         ),
         scenario=scenarios.preview_at_a_small_member,
     ),
     Mutant(
         "a cluster that joins brings its past",
-        ((Timeline, "on_store_joined", _nothing),),
+        ((Timeline, "on_sharded_store_joined", _nothing),),
         scenario=scenarios.cluster_with_a_past_joins,
     ),
     Mutant(
@@ -108,7 +108,7 @@ ALL = (
     ),
     Mutant(
         "an archive that has skipped a purge is kept",
-        ((ArchiveFile, "_erase_if_purge_was_skipped", lambda self, notes: notes),),
+        ((ArchiveFile, "_erase_history_if_purge_missed", lambda self, notes: notes),),
         scenario=scenarios.purge_while_a_member_is_away,
     ),
     Mutant(
@@ -123,7 +123,7 @@ ALL = (
     ),
     Mutant(
         "jobs push out the history of settings",
-        ((Archive, "_evict_low_priority", _nothing_gives_way),),
+        ((Archive, "_evict_low_priority_changes", _nothing_gives_way),),
         scenario=scenarios.many_jobs,
     ),
     Mutant(
@@ -148,7 +148,7 @@ ALL = (
     ),
     Mutant(
         "history is lost without a warning",
-        ((ArchiveFile, "_find_last_missing_ms", lambda *_: 0),),
+        ((ArchiveFile, "_find_last_missing_change_time", lambda *_: 0),),
         scenario=scenarios.only_member_short_of_space,
     ),
     Mutant(
@@ -163,7 +163,7 @@ ALL = (
     ),
     Mutant(
         "a blocked archive serves what was purged",
-        ((ArchiveErrorGuard, "check_unblocked", _nothing), (Archive, "check_unblocked", _nothing)),
+        ((ArchiveErrorGuard, "raise_if_blocked", _nothing), (Archive, "raise_if_blocked", _nothing)),
         scenario=scenarios.archive_locked,
     ),
 )

@@ -77,7 +77,7 @@ ALL: dict[str, tuple[Patch, ...]] = {
         (initial_members, "find_blocking_members", lambda own, answers: {}),
     ),
     "an initial member takes a beginning without its directory": (
-        (initial_members, "is_listed_in_cluster", lambda beginning, initial_member: True),
+        (initial_members, "may_accept_initial_state", lambda beginning, initial_member: True),
     ),
     "told initial members call themselves empty": (_told_ones_call_themselves_empty(),),
     "every initial member is let in later": ((runtime_module, "decide_admission", _everybody_let_in),),
@@ -91,6 +91,6 @@ ALL: dict[str, tuple[Patch, ...]] = {
         (members_module, "find_replaced_members", lambda node, peers: {}),
     ),
     "a learner votes before its start is registered": (
-        (MembershipChanger, "_has_registered_directory", lambda self, node: True),
+        (MembershipChanger, "_is_data_directory_registered", lambda self, node: True),
     ),
 }

@@ -212,7 +212,7 @@ ALL = (
     ),
     Mutant(
         "an idle follower reads before it catches up",
-        ((IdleMonitor, "before_stale_read", _without_waiting),),
+        ((IdleMonitor, "catch_up_for_stale_read", _without_waiting),),
         scenario=stale_reads_on_an_idle_follower,
     ),
     Mutant(

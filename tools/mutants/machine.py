@@ -9,7 +9,7 @@ from typing import Any
 from raftkv.consensus.log import Log
 from raftkv.consensus.roles import Leader
 from raftkv.server.monitors.housekeeping import LeaderHousekeeper
-from raftkv.sim.node.checked_node import CheckedMachine
+from raftkv.sim.node.checked_node import ObservedKvMachine
 from raftkv.state_machine.commands.commands import Tick
 from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.commands.results import Result, unpack_result
@@ -19,7 +19,7 @@ from raftkv.state_machine.engine.idempotency import execute_once
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.txn import TxnExecutor
 from raftkv.state_machine.idempotency.keys import IdempotencyTable
-from raftkv.state_machine.idempotency.numbered_keys import NumberedKey
+from raftkv.state_machine.idempotency.numbered_keys import SequencedKey
 from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.history import Change, ChangeHistory
 from raftkv.state_machine.store.lease import Lease, LeaseTable
@@ -29,7 +29,7 @@ from raftkv.state_machine.store.slices import Sliced, run_to_completion
 from raftkv.state_machine.store.store import Item, NewRows, Store
 
 Execute = Callable[[Any], Sliced[Result]]
-IdempotencyKey = str | NumberedKey
+IdempotencyKey = str | SequencedKey
 Patch = tuple[Any, str, Any]
 
 
@@ -41,7 +41,7 @@ def _no_keys(self: IdempotencyTable) -> list[tuple[str, StoredResult]]:
 
 
 def _leases_left_out() -> Patch:
-    original = snapshot_module._export_metadata
+    original = snapshot_module._export_tables_and_history
 
     def beyond_rows(machine: Any, history: ChangeHistory) -> tuple[dict[str, int], Iterator[list[Any]]]:
         without = copy(machine)
@@ -49,17 +49,17 @@ def _leases_left_out() -> Patch:
         without.leases.next_id = machine.leases.next_id
         return original(without, history)
 
-    return snapshot_module, "_export_metadata", beyond_rows
+    return snapshot_module, "_export_tables_and_history", beyond_rows
 
 
 def _history_left_out() -> Patch:
     """As if all of it had been compacted."""
-    original = snapshot_module._export_metadata
+    original = snapshot_module._export_tables_and_history
 
     def beyond_rows(machine: Any, history: ChangeHistory) -> tuple[dict[str, int], Iterator[list[Any]]]:
         return original(machine, ChangeHistory(machine.store.revision, history.checksum))
 
-    return snapshot_module, "_export_metadata", beyond_rows
+    return snapshot_module, "_export_tables_and_history", beyond_rows
 
 
 def _new_checksum(compacted: int, checksum: int) -> ChangeHistory:
@@ -69,10 +69,10 @@ def _new_checksum(compacted: int, checksum: int) -> ChangeHistory:
 # -- time --------------------------------------------------------------------------------------------------
 
 
-def _apply_by_own_clock(self: CheckedMachine, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
+def _apply_by_own_clock(self: ObservedKvMachine, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
     self.current_batch = time_ms, data, False
     server = self._on_applied.__self__  # type: ignore[attr-defined]
-    applied = yield from KvMachine.apply_in_slices(self, int(server.clock_ms), data)
+    applied = yield from KvMachine.apply_in_slices(self, int(server.monotonic_ms), data)
     self._on_applied(time_ms, data, applied)
     return applied
 
@@ -135,7 +135,7 @@ def _same_for_all(
     self: KvMachine, key: IdempotencyKey, fingerprint: bytes, command: Any, execute: Execute
 ) -> Any:
     """Whoever comes with a known key gets what it gave, whatever it was for."""
-    known = self.idempotency_keys.get(key) if isinstance(key, str) else self.numbered_keys.get(key)
+    known = self.idempotency_keys.get(key) if isinstance(key, str) else self.client_sessions.get(key)
     if known is not None:
         return unpack_result(known.result)
     return (yield from execute_once(self, key, fingerprint, command, execute))
@@ -197,7 +197,7 @@ ALL: dict[str, tuple[Patch, ...]] = {
     "leases left out of snapshots": (_leases_left_out(),),
     "history left out of snapshots": (_history_left_out(),),
     "checksum begins anew with a snapshot": ((snapshot_module, "ChangeHistory", _new_checksum),),
-    "leases end by a node's own clock": ((CheckedMachine, "apply_in_slices", _apply_by_own_clock),),
+    "leases end by a node's own clock": ((ObservedKvMachine, "apply_in_slices", _apply_by_own_clock),),
     "cluster time begins anew with a leader": (_time_of_each_leader(),),
     "cluster time runs ahead of all clocks": ((Leader, "cluster_time_at", _fast_time),),
     "time before it led counts": ((Leader, "cluster_time_at", _time_before_it_led),),
@@ -219,6 +219,6 @@ ALL: dict[str, tuple[Patch, ...]] = {
         (ChangeHistory, "changes_since", _since_the_next),
         _pages_all_the_same(),
     ),
-    "old revisions are read as they are now": ((Store, "get_at", _get_now),),
+    "old revisions are read as they are now": ((Store, "get_at_revision", _get_now),),
     "old revisions lack what was deleted": (_deleted_not_seen(),),
 }

@@ -13,7 +13,7 @@ from raftkv.consensus.membership import MembershipHistory
 from raftkv.consensus.messages import Envelope, PreVote, RequestVote
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.progress import Progress
-from raftkv.consensus.quorum import VoteResult, count_votes, majority_value
+from raftkv.consensus.quorum import VoteResult, majority_value, tally_votes
 from raftkv.consensus.replication import LogReplicator
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, Membership, NodeId, SnapshotMeta
@@ -53,12 +53,14 @@ def not_in_snapshots() -> Patch:
 
 
 def _agreed_by(voters: Callable[[RaftState], Sequence[NodeId]]) -> Patch:
-    def quorum_value(self: LogReplicator, leader: Leader, own: Any, of: Callable[[Progress], Any]) -> Any:
+    def highest_reached_by_quorum(
+        self: LogReplicator, leader: Leader, own: Any, of: Callable[[Progress], Any]
+    ) -> Any:
         values = {peer: of(progress) for peer, progress in leader.progress.items()}
         values[self._state.node_id] = own
         return majority_value([values[voter] for voter in voters(self._state)])
 
-    return LogReplicator, "quorum_value", quorum_value
+    return LogReplicator, "highest_reached_by_quorum", highest_reached_by_quorum
 
 
 def decided_by_the_union() -> Patch:
@@ -73,7 +75,7 @@ def decided_by_those_to_come() -> Patch:
 
 def elected_by_the_union() -> Patch:
     def result(self: RaftElection, votes: dict[NodeId, bool]) -> VoteResult:
-        return count_votes(self._state.membership.all_voters, votes)
+        return tally_votes(self._state.membership.all_voters, votes)
 
     return RaftElection, "_tally_votes", result
 
@@ -127,7 +129,7 @@ def two_at_once() -> Patch:
 
 def unhealthy_taken() -> Patch:
     """Whether the voters to be are heard from isn't looked at."""
-    return MembershipChanger, "_get_no_quorum_reason", lambda self, leader, target: None
+    return MembershipChanger, "_get_quorum_loss_reason", lambda self, leader, target: None
 
 
 def promoted_at_once() -> Patch:

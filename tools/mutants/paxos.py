@@ -11,7 +11,7 @@ from raftkv.consensus.election import RaftElection
 from raftkv.consensus.messages import Promise
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.paxos import PaxosElection
-from raftkv.consensus.quorum import VoteResult, count_votes, joint_vote_result
+from raftkv.consensus.quorum import VoteResult, joint_vote_result, tally_votes
 from raftkv.consensus.roles import Candidate
 from raftkv.consensus.types import Entry, NodeId, StorageWriteId
 
@@ -19,12 +19,12 @@ Patch = tuple[Any, str, Any]
 
 
 def promises_without_the_log() -> tuple[Patch, ...]:
-    original = votes.select_entries_to_send_with_vote
+    original = votes.evaluate_candidate_log
 
     def accepted_after(*arguments: Any) -> tuple[Entry, ...] | None:
         return None if original(*arguments) is None else ()
 
-    return ((election_module, "select_entries_to_send_with_vote", accepted_after),)
+    return ((election_module, "evaluate_candidate_log", accepted_after),)
 
 
 def the_first_log_wins() -> tuple[Patch, ...]:
@@ -51,7 +51,7 @@ def votes_counted_by_the_old_membership() -> tuple[Patch, ...]:
 
     def result(self: RaftElection, given: dict[NodeId, bool]) -> VoteResult:
         if isinstance(self._state.role, Candidate):
-            return joint_vote_result(count_votes(half, given) for half in self.stood_in.voter_sets)  # type: ignore[attr-defined]
+            return joint_vote_result(tally_votes(half, given) for half in self.stood_in.voter_sets)  # type: ignore[attr-defined]
         return original_result(self, given)
 
     return ((RaftElection, "_become_candidate", stand), (RaftElection, "_tally_votes", result))

@@ -203,8 +203,8 @@ def membership_change_is_cut(cluster: ScriptedCluster) -> None:
     cluster.wait_until(lambda: cluster.has_converged(others), f"no member replaces {leader.name}")
     cluster.network.heal_all()
     cluster.start()
-    assert spare not in cluster.safety_checker.membership.members, "the change was committed"
-    assert node.membership == cluster.safety_checker.membership, (
+    assert spare not in cluster.safety_checker.committed_membership.members, "the change was committed"
+    assert node.membership == cluster.safety_checker.committed_membership, (
         f"{leader.name} keeps a membership that was cut"
     )
 
@@ -222,13 +222,13 @@ def candidate_learns_of_a_new_voter(cluster: ScriptedCluster) -> None:
         AddLearner(spare.name, f"{spare.name}:1", promote=True), force=False, timeout_ms=5_000
     )
     cluster.wait_until(
-        lambda: spare.name in cluster.safety_checker.membership.voters, f"{spare.name} doesn't vote"
+        lambda: spare.name in cluster.safety_checker.committed_membership.voters, f"{spare.name} doesn't vote"
     )
     write(cluster, range(1))
     stop(cluster, leader, spare)
     lagging.start()
     expect_no_leader(cluster)
-    expect_all_data(cluster, cluster.member_servers(), 0)
+    expect_all_data(cluster, cluster.list_member_servers(), 0)
 
 
 @checked_scenario(size=5)
@@ -274,10 +274,12 @@ def follower_disk_is_rolled_back(cluster: ScriptedCluster) -> None:
     old_disk = follower.copy_disk()
     write(cluster, range(2))
     stop(cluster, follower)
-    follower.replace_disk(old_disk, is_detectable=False)
+    follower.replace_disk(old_disk, is_detectable_by_all=False)
     follower.start()
     cluster.wait_until(
-        lambda: follower.peer_network is not None and leader.name in follower.peer_network.get_rejections(),
+        lambda: (
+            follower.peer_transport is not None and leader.name in follower.peer_transport.get_rejections()
+        ),
         f"{leader.name} accepts {follower.name}, which has lost acknowledged entries",
     )
     expect_all_data(cluster, [leader, other], 1)
@@ -298,7 +300,7 @@ def disk_is_lost_during_the_creation(cluster: ScriptedCluster) -> None:
         cluster.wait_until(lambda: link.clogged_until_ms > 0, "the cluster isn't created")
     assert emptied.expected_disk.is_blank, f"{emptied.name} has already joined"
     emptied.kill()
-    emptied.replace_disk(None, is_detectable=True)
+    emptied.replace_disk(None, is_detectable_by_all=True)
     emptied.start()
     cluster.wait_until(lambda: not emptied.is_up, f"{emptied.name} isn't rejected")
     cluster.run_until_converged([creator, other])
@@ -371,7 +373,7 @@ def snapshot_after_a_needless_one(cluster: ScriptedCluster) -> None:
         write(cluster, range(3))
         _leave_behind(cluster, follower)
         follower.extra_fsync_delay_ms = 100.0
-        peers = follower.peer_network
+        peers = follower.peer_transport
         assert peers is not None
         cluster.wait_until(lambda: bool(peers._incoming_snapshots), f"{follower.name} is offered no snapshot")
     deliver(follower.name, late)

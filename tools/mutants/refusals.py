@@ -87,7 +87,7 @@ async def everything_that_lasts(sim: Sim) -> None:
         async def work() -> None:
             nonlocal has_worked
             has_worked = True
-            if faults.has_injection_ended and faults.are_all_repaired:
+            if faults.has_injection_ended and faults.are_all_faults_repaired:
                 idle.discard(name)
 
         try:

@@ -17,7 +17,7 @@ from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.durable import ExpectedDiskState
 from raftkv.sim.world.files import SimFileSystem
 from raftkv.state_machine.commands.commands import GrantLease, RevokeLease
-from raftkv.state_machine.commands.cost import SHORT_COMMAND_STEPS, max_keys_per_lease
+from raftkv.state_machine.commands.cost import SHORT_COMMAND_COST, max_keys_per_lease
 from raftkv.state_machine.commands.operations import Put, Txn
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.state_machine.idempotency import keys as idempotency_keys
@@ -112,8 +112,8 @@ def too_many_idempotency_keys(cluster: ScriptedCluster) -> None:
 @scenario()
 def too_many_keys_of_a_lease(cluster: ScriptedCluster) -> None:
     """A client attaches keys until that is rejected. The end of the lease must not delete more."""
-    leader, most = cluster.leader, max_keys_per_lease(SHORT_COMMAND_STEPS)
-    leader.machine.work_limit, step = SHORT_COMMAND_STEPS, most // 10
+    leader, most = cluster.leader, max_keys_per_lease(SHORT_COMMAND_COST)
+    leader.machine.work_limit, step = SHORT_COMMAND_COST, most // 10
     lease = cluster.call(
         leader, lambda db, deadline: db.execute(GrantLease(0, MINUTE_MS), deadline=deadline)
     ).lease
@@ -134,7 +134,7 @@ def second_process_on_a_copy(cluster: ScriptedCluster) -> None:
     """A copy is started at the address of a paused member. It must exit, and the member must continue."""
     member, name = cluster.follower, cluster.follower.name
     member.kill()
-    copy = SimServer(name, member.context, member.setup_hooks, member.servers, ExpectedDiskState([]))
+    copy = SimServer(name, member.context, member.simulation, member.servers, ExpectedDiskState([]))
     copy.files.replace_all_files(member.files.copy_durable_files())
     cluster.start()
     cluster.wait(1_000)  # the start is registered
@@ -148,7 +148,7 @@ def second_process_on_a_copy(cluster: ScriptedCluster) -> None:
             cluster.wait_until(lambda: not copy.is_up, f"a second process of {name} doesn't exit")
         finally:
             copy.loop.kill()
-    last_message = [step.text for step in cluster.world.story_events if step.node == name][-1]
+    last_message = [step.text for step in cluster.world.timeline_events if step.node == name][-1]
     assert "another process was started from a copy" in last_message, last_message
     cluster.start()
     cluster.put(member, b"still a member")
@@ -188,7 +188,7 @@ def restore_of_different_backups(cluster: ScriptedCluster) -> None:
     cluster.heal_servers(cluster.nodes)
     for _ in range(500):
         cluster.wait(10)
-        assert not any(each.is_open_to_clients for each in cluster.nodes), (
+        assert not any(each.is_listening for each in cluster.nodes), (
             "a cluster is created from different backups"
         )
     assert odd.bootstrap is not None

@@ -42,7 +42,7 @@ def _unreachable_target_accepted() -> Patch:
 
 
 def _forwarded_dropped() -> Patch:
-    original = ProposalBacklogHandler.add_forwarded
+    original = ProposalBacklogHandler.add_forwarded_batches
 
     def add_forwarded(
         self: ProposalBacklogHandler, leader: Leader, sender: NodeId, batches: Sequence[bytes]
@@ -50,7 +50,7 @@ def _forwarded_dropped() -> Patch:
         original(self, leader, sender, batches)
         leader.backlog.clear()
 
-    return ProposalBacklogHandler, "add_forwarded", add_forwarded
+    return ProposalBacklogHandler, "add_forwarded_batches", add_forwarded
 
 
 def _oldest_evicted() -> Patch:

@@ -17,7 +17,7 @@ from raftkv.server.monitors import self_add
 from raftkv.server.runtime import NodeRuntime
 from raftkv.sim.node.rest import RestFrontEnd
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.report import SimulationReport, play_and_report
+from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.network_loop import NetworkLoop
 from raftkv.sim.world.plan import SimulationPlan
@@ -47,7 +47,7 @@ class _CheckedRestCluster(_RestCluster, CheckedCluster):
 
 def _scenario(kind: type[_RestCluster], plan: SimulationPlan) -> Callable[[Script], Scenario]:
     def play(script: Script, seed: int) -> SimulationReport:
-        return play_and_report(kind(seed, plan, script, ("raft", "paxos", "mixed")[seed % 3]))
+        return run_and_report(kind(seed, plan, script, ("raft", "paxos", "mixed")[seed % 3]))
 
     return lambda script: partial(play, script)
 
@@ -76,7 +76,7 @@ def machine_is_lost(cluster: ScriptedCluster) -> None:
     revision = cluster.put(survivor, b"kept")
     other.kill()
     lost.kill()
-    lost.replace_disk(None, is_detectable=False)
+    lost.replace_disk(None, is_detectable_by_all=False)
     cluster.safety_checker.discard_votes(lost.name)
     _start_at_a_new_address(lost)
     cluster.wait(_ENOUGH_MS)
@@ -84,7 +84,7 @@ def machine_is_lost(cluster: ScriptedCluster) -> None:
     assert len(survivor.consensus.membership.voters) == 3, "a member is removed without a quorum"
     other.start()
     _until_voter(cluster, lost)
-    assert cluster.safety_checker.membership.get_address(lost.name) == f"{lost.name}:3"
+    assert cluster.safety_checker.committed_membership.get_address(lost.name) == f"{lost.name}:3"
     assert lost.machine.store.revision == revision
 
 
@@ -95,11 +95,11 @@ def cluster_is_created_anew(cluster: ScriptedCluster) -> None:
     for server in cluster.nodes[1:]:
         server.kill()
     _start_at_a_new_address(new)
-    cluster.wait_until(lambda: new.is_open_to_clients, "the new node doesn't start")
+    cluster.wait_until(lambda: new.is_listening, "the new node doesn't start")
     cluster.wait(cluster.world.random.uniform(0, 3_000))
     for server in cluster.nodes:
         server.kill()
-        server.replace_disk(None, is_detectable=False)
+        server.replace_disk(None, is_detectable_by_all=False)
     cluster.heal_servers(cluster.nodes)
     _until_voter(cluster, new)
     assert new.process_number == 1, "the node was restarted"

@@ -15,7 +15,7 @@ from raftkv.consensus.types import Index, NodeId, SnapshotMeta
 from raftkv.replica.replica import Replica
 from raftkv.server.snapshots.policy import SnapshotPolicy
 from raftkv.server.snapshots.receiving import _IncomingSnapshot
-from raftkv.state_machine.commands.commands import AppliedBatches
+from raftkv.state_machine.commands.commands import BatchDeduplicator
 from raftkv.state_machine.commands.interface import SnapshotChunkStream
 from raftkv.state_machine.store.store_snapshot import StoreSnapshot
 from raftkv.storage.snapshot import SnapshotWriter
@@ -38,10 +38,12 @@ def installed_before_durable() -> Patch:
 def older_one_cannot_be_used() -> Patch:
     """Segments go that only the newest snapshot covers."""
 
-    def wal_prune_index(self: SnapshotPolicy, retained: Sequence[SnapshotMeta], compactable: Index) -> Index:
+    def compute_wal_prune_index(
+        self: SnapshotPolicy, retained: Sequence[SnapshotMeta], compactable: Index
+    ) -> Index:
         return min(retained[0].index, compactable)
 
-    return SnapshotPolicy, "wal_prune_index", wal_prune_index
+    return SnapshotPolicy, "compute_wal_prune_index", compute_wal_prune_index
 
 
 def only_the_newest_kept() -> Patch:
@@ -54,10 +56,10 @@ def only_the_newest_kept() -> Patch:
 
 
 def sessions_left_out() -> Patch:
-    def rows(self: AppliedBatches) -> list[list[Any]]:
+    def rows(self: BatchDeduplicator) -> list[list[Any]]:
         return []
 
-    return AppliedBatches, "export_rows", rows
+    return BatchDeduplicator, "export_rows", rows
 
 
 def later_writes_exported() -> Patch:
@@ -116,7 +118,7 @@ def compacted_beyond() -> Patch:
     original = ConsensusNode.compact
 
     def compact(self: ConsensusNode, index: Index) -> None:
-        original(self, self._last_handed_out_index)
+        original(self, self._last_delivered_index)
 
     return ConsensusNode, "compact", compact
 

@@ -81,7 +81,7 @@ def _until_discarded(cluster: ScriptedCluster) -> tuple[SimServer, SimServer]:
     small, other = overfill_while_needed(cluster)
     _delete(cluster, _MANY_KEYS)
     cluster.run_until(
-        _PATIENCE_MS, lambda: small.expected_disk.has_discard_gap, cluster.nodes, "no log is discarded"
+        _PATIENCE_MS, lambda: small.expected_disk.is_log_discarded, cluster.nodes, "no log is discarded"
     )
     return small, other
 
@@ -252,14 +252,14 @@ def _writes_after_discarding() -> Patch:
     original = DiskSpaceMonitor._max_log_growth_bytes
 
     def log_room_bytes(self: DiskSpaceMonitor, space: DiskUsage, reserve_bytes: int) -> int:
-        return space.free_bytes if self._snapshots.is_log_discarded else original(self, space, reserve_bytes)
+        return space.free_bytes if self._snapshots.is_wal_discarded else original(self, space, reserve_bytes)
 
     return DiskSpaceMonitor, "_max_log_growth_bytes", log_room_bytes
 
 
 def _discards_only_applied() -> Patch:
-    original = SnapshotCoordinator.discard_log
-    return SnapshotCoordinator, "discard_log", lambda self, index: original(self, self._replica.last_applied)
+    original = SnapshotCoordinator.discard_wal
+    return SnapshotCoordinator, "discard_wal", lambda self, index: original(self, self._replica.last_applied)
 
 
 def _reasons_stay() -> Patch:
@@ -306,7 +306,7 @@ ALL = (
     ),
     Mutant(
         "a full member never discards its log",
-        ((SnapshotCoordinator, "discard_log", lambda self, index: None),),
+        ((SnapshotCoordinator, "discard_wal", lambda self, index: None),),
         scenario=power_fails_after_the_log_was_discarded,
     ),
     Mutant(

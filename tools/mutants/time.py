@@ -25,8 +25,8 @@ class _ByTimeAlone(ClusterTimestamp):
 
 def _all_counts(self: LeaderClock, now_ms: float) -> None:
     """All the time since this leader last served, though nobody could write meanwhile."""
-    self.base_time_ms += max(0.0, now_ms - self.last_able_to_commit_at_ms)
-    self.last_able_to_commit_at_ms = now_ms
+    self.base_time_ms += max(0.0, now_ms - self.last_available_at_ms)
+    self.last_available_at_ms = now_ms
 
 
 def _of_the_last_entry(self: RaftState) -> ClusterTimestamp:
@@ -38,7 +38,7 @@ ALL: dict[str, tuple[Patch, ...]] = {
         (module, "ClusterTimestamp", _ByTimeAlone)
         for module in (core_module, election_module, follower_module, heartbeats_module)
     ),
-    "time without a serving leader counts": ((LeaderClock, "record_able_to_commit", _all_counts),),
+    "time without a serving leader counts": ((LeaderClock, "record_availability", _all_counts),),
     "a new leader goes on from the last entry": (
         (RaftState, "latest_cluster_time", property(_of_the_last_entry)),
     ),

@@ -28,10 +28,10 @@ def old_terms_obeyed() -> Patch:
 
 
 def proposals_taken() -> Patch:
-    def accepts_entries(self: LogReplicator, leader: Leader) -> bool:
+    def can_append(self: LogReplicator, leader: Leader) -> bool:
         return leader.pending_bytes <= self._state.limits.max_pending_bytes
 
-    return LogReplicator, "accepts_entries", accepts_entries
+    return LogReplicator, "can_append", can_append
 
 
 def vote_not_awaited() -> Patch:
@@ -40,10 +40,10 @@ def vote_not_awaited() -> Patch:
 
     def stand_now(self: RaftElection) -> None:
         core = self._state
-        before = len(core.promises)
+        before = len(core.messages_after_persist)
         original(self)
-        core.messages += core.promises[before:]
-        del core.promises[before:]
+        core.messages += core.messages_after_persist[before:]
+        del core.messages_after_persist[before:]
 
     return RaftElection, "campaign_for_transfer", stand_now
 

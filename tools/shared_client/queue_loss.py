@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from raftkv import AsyncQueue
 from raftkv.sim.history.plan import HistoryPlan
-from raftkv.sim.report import SimulationReport, play_and_report
+from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.state_machine.store.history import Change
 from tools.shared_client.queue_model import LONGEST_DELAY_S, Job, QueueModel
 from tools.shared_client.queue_users import Producer
@@ -23,7 +23,7 @@ _PATIENCE_S = 30.0
 
 def lose_a_delivery(seed: int) -> SimulationReport:
     """Runs one seed."""
-    return play_and_report(_LossRun(seed))
+    return run_and_report(_LossRun(seed))
 
 
 class _LossRun(StoreRun):

@@ -19,7 +19,7 @@ from raftkv import AsyncClient
 from raftkv.client.recipes import lifecycle
 from raftkv.consensus.types import InvariantViolation
 from raftkv.sim.history.plan import HistoryPlan
-from raftkv.sim.report import SimulationReport, play_and_report
+from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.sim.world.internals import disable_coroutine_finalizers
 from raftkv.sim.world.sockets import ProxyConfig, SocketFaultRates
 from tools.shared_client.queue_model import LONGEST_DELAY_S, QueueModel
@@ -72,7 +72,7 @@ _SETTLING_S = 5.0
 
 def play(seed: int) -> SimulationReport:
     """Runs one seed."""
-    return play_and_report(QueueRun(seed))
+    return run_and_report(QueueRun(seed))
 
 
 class QueueRun(StoreRun):
@@ -121,7 +121,7 @@ class QueueRun(StoreRun):
         client = connect()
         producer = Producer(client, self._queues, self.clusters)
         await self._work_with_faults(producer)
-        self._heal_clusters()
+        self._heal_groups()
         await self._drain(client)
         await self._race_with_pauses(producer)
         await self._hang_a_node(producer, client)

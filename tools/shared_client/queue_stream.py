@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack
 from raftkv import AsyncQueue
 from raftkv.consensus.types import InvariantViolation
 from raftkv.sim.history.plan import HistoryPlan
-from raftkv.sim.report import SimulationReport, play_and_report
+from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.state_machine.commands.operations import CLAIM_SUFFIX
 from raftkv.state_machine.store.history import Change
 from tools.shared_client.store import ROOT_TOKEN, StoreRun
@@ -26,7 +26,7 @@ _JOBS_PER_PUT = 20
 
 def stream_jobs(seed: int) -> SimulationReport:
     """Runs one seed."""
-    return play_and_report(_StreamRun(seed))
+    return run_and_report(_StreamRun(seed))
 
 
 class _StreamRun(StoreRun):

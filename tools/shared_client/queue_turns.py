@@ -13,7 +13,7 @@ from unittest.mock import patch
 from raftkv import AsyncJob
 from raftkv.client.recipes import lifecycle
 from raftkv.sim.history.plan import HistoryPlan
-from raftkv.sim.report import SimulationReport, play_and_report
+from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.state_machine.store.ring import shard_of_key
 from tools.shared_client.queue_model import QueueModel
 from tools.shared_client.queue_users import Producer
@@ -27,7 +27,7 @@ def take_turns(seed: int) -> SimulationReport:
     """Runs one seed."""
     # The worker must not handle the signals of the real process.
     with patch.object(lifecycle, "stop_on_sigterm", lambda *_: nullcontext()):
-        return play_and_report(_TurnsRun(seed))
+        return run_and_report(_TurnsRun(seed))
 
 
 class _TurnsRun(StoreRun):

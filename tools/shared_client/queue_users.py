@@ -13,7 +13,7 @@ from typing import Any
 from raftkv import AsyncClient, AsyncJob, AsyncQueue, Increment, NotANumber, Put, absent, exists
 from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import ConditionFailed, JobLost, NoSuchLease, Outcome, RaftkvError
-from raftkv.sim.history.groups import HistoryClusterRegistry
+from raftkv.sim.history.groups import HistoryGroupRegistry
 from raftkv.sim.world.network_loop import NetworkLoop
 from raftkv.state_machine.commands.results import MAX_STORED_RESULT_BYTES
 from tools.shared_client.queue_model import MAX_ATTEMPTS, Delivery, Job, QueueModel
@@ -36,7 +36,7 @@ _RESTART_MS = 1_000.0
 class Producer:
     """Puts and cancels jobs, and pauses queues."""
 
-    def __init__(self, client: AsyncClient, model: QueueModel, clusters: HistoryClusterRegistry) -> None:
+    def __init__(self, client: AsyncClient, model: QueueModel, clusters: HistoryGroupRegistry) -> None:
         self._client, self._model = client, model
         self._random, self._probes = clusters.world.random, clusters.world.probes
 
@@ -121,7 +121,7 @@ class WorkerProcess:
         name: str,
         connect: Callable[..., AsyncClient],
         model: QueueModel,
-        clusters: HistoryClusterRegistry,
+        clusters: HistoryGroupRegistry,
         *,
         queues: tuple[str, ...],
         concurrency: int,
@@ -144,14 +144,14 @@ class WorkerProcess:
         return self._loops[-1]
 
     def start(self) -> None:
-        self._world.record_story_event(self.name, "starts")
+        self._world.record_timeline_event(self.name, "starts")
         self._loops.append(_ProcessLoop(self._sockets, self.name))  # type: ignore[abstract]
         self._client, self._busy_slots, self._asked_s = None, 0, self._model.now_s
         self.loop.create_task(self._main()).add_done_callback(self._note_exit)
 
     def kill(self, how: str = "is killed") -> None:
         if not self.loop.is_closed():
-            self._world.record_story_event(self.name, how)
+            self._world.record_timeline_event(self.name, how)
             self._world.probes["worker killed with a job"] += self._busy_slots > 0
             self.loop.kill()
             self._world.call_later(self._random.uniform(0, _RESTART_MS), self.start)
@@ -159,12 +159,12 @@ class WorkerProcess:
     def deploy(self) -> None:
         """Stops the process in an orderly way, as SIGTERM does."""
         if self._client is not None:
-            self._world.record_story_event(self.name, "is told to stop")
+            self._world.record_timeline_event(self.name, "is told to stop")
             self._world.probes["worker stopped with a job"] += self._busy_slots > 0
             self.loop.post_external_callback(self._client.stop)
 
     def pause(self, for_ms: float) -> None:
-        self._world.record_story_event(self.name, f"is paused for {for_ms:.0f} ms")
+        self._world.record_timeline_event(self.name, f"is paused for {for_ms:.0f} ms")
         self.loop.pause()
         self._world.call_later(for_ms, self.loop.resume)
 

@@ -90,7 +90,9 @@ async def get_activity(request: Request) -> Response:
         # If two URLs lead to the same node, don't count its requests twice.
         is_duplicate = any(result.nodes.keys() & report.nodes.keys() for report in reports)
         reports.append(
-            _build_warning_only_report(node, "another node answers at its URL") if is_duplicate else result
+            _build_unavailable_node_report(node, "another node answers at its URL")
+            if is_duplicate
+            else result
         )
     return json_response(_merge_reports(reports))
 
@@ -120,7 +122,7 @@ def _build_local_report(request: Request) -> ActivityReport:
 
 def _qualify_node_name(request: Request, node_id: str) -> str:
     """Prefix a member's id with this cluster's group, if any, because ids are only unique within a group."""
-    shards = request.database.sharding.shards
+    shards = request.database.sharding.local_shard_state
     return node_id if shards is None else f"{shards.group_name}/{node_id}"
 
 
@@ -130,7 +132,7 @@ def _iter_remote_nodes(request: Request) -> Iterator[_RemoteNode]:
         url = (peer.status or {}).get("internal_url") or peer.client_url
         yield _RemoteNode(_qualify_node_name(request, peer.node), group=None, url=url)
     table = request.database.sharding.table
-    shards = request.database.sharding.shards
+    shards = request.database.sharding.local_shard_state
     if table is not None and shards is not None:
         for name, group in table.groups.items():
             if name != shards.group_name:
@@ -140,24 +142,24 @@ def _iter_remote_nodes(request: Request) -> Iterator[_RemoteNode]:
 async def _fetch_report(request: Request, node: _RemoteNode) -> ActivityReport:
     """Fetch a node's local report. On failure, return an empty report with the reason as a warning."""
     if node.url is None:
-        return _build_warning_only_report(node, "it hasn't connected to this node")
+        return _build_unavailable_node_report(node, "it hasn't connected to this node")
     if request.http.secure and not node.url.startswith("https:"):
-        return _build_warning_only_report(node, "it doesn't use TLS, so credentials can't be sent to it")
+        return _build_unavailable_node_report(node, "it doesn't use TLS, so credentials can't be sent to it")
     try:
         async with asyncio.timeout_at(request.deadline):
             body, _ = await request.context.forwarder.call_group(request, node.group, urls=[node.url])
         return msgspec.convert(body, ActivityReport)
     except TimeoutError:
-        return _build_warning_only_report(node, "it didn't answer in time")
+        return _build_unavailable_node_report(node, "it didn't answer in time")
     except msgspec.ValidationError:
-        return _build_warning_only_report(node, _VERSION_MISMATCH_REASON)
+        return _build_unavailable_node_report(node, _VERSION_MISMATCH_REASON)
     except RaftkvError as error:
         # Only one node was queried, so strip the forwarder's introduction about the whole group.
         _, _, reason = error.detail.rpartition("no node of the group answers: ")
-        return _build_warning_only_report(node, reason)
+        return _build_unavailable_node_report(node, reason)
 
 
-def _build_warning_only_report(node: _RemoteNode, reason: str) -> ActivityReport:
+def _build_unavailable_node_report(node: _RemoteNode, reason: str) -> ActivityReport:
     warning = f"The requests of {node.display_name} are missing: {reason}"
     return ActivityReport(nodes={}, users={}, clients={}, prefixes={}, slow=[], warnings=[warning])
 

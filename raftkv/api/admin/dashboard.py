@@ -22,13 +22,13 @@ from raftkv.state_machine.store.row import to_client_key
 routes = RouteTable("nodes", served_by="own_cluster")
 
 _MAX_RECENT_EVENT_AGE_S = 5.0
-_FILE = string_param(
+_FILE_NAME = string_param(
     "file", "The file's name", string_schema(pattern=r"^[a-z]+\.(js|css|svg)$"), location="path"
 )
 _ALL_EVENTS = flag_param(
     "all_events", f"Also return events that are older than {_MAX_RECENT_EVENT_AGE_S:g} seconds"
 )
-_GROUPS = flag_param("groups", "Also ask all groups, and return those that don't answer")
+_CHECK_GROUPS = flag_param("groups", "Also ask all groups, and return those that don't answer")
 _GROUPS_TIMEOUT_S = 1.0
 _PEER_FIELDS = ("role", "term", "leader", "commit_index", "last_applied", "disk_full", "warnings", "version")
 
@@ -46,7 +46,7 @@ async def get_dashboard(request: Request) -> Response:
 
 @routes.add(
     "GET /ui/{file}",
-    _FILE,
+    _FILE_NAME,
     returns=ResponseSpec("The file", {"*/*": {}}),
     errors=(NotFound,),
     ignores_query=True,
@@ -54,9 +54,9 @@ async def get_dashboard(request: Request) -> Response:
 )
 async def get_dashboard_file(request: Request) -> Response:
     """Download a script or style sheet of the dashboard."""
-    if not request[_FILE]:
+    if not request[_FILE_NAME]:
         return _respond_with_page(request, "/ui/")
-    if (static_file := dashboard.get_static_file(request[_FILE])) is None:
+    if (static_file := dashboard.get_static_file(request[_FILE_NAME])) is None:
         raise NotFound("there is no such file; the dashboard is at /ui")
     headers, body = static_file
     return Response(headers=headers, body=body)
@@ -70,7 +70,7 @@ def _respond_with_page(request: Request, path: str) -> Response:
 @routes.add(
     "GET /v1/overview",
     _ALL_EVENTS,
-    _GROUPS,
+    _CHECK_GROUPS,
     returns=json_response_spec("The overview", {"type": "object"}),
     reports_status=True,
 )
@@ -98,12 +98,14 @@ async def get_overview(request: Request) -> Response:
         "commits": sum(metrics.commit_latency.counts),
         "commit_s": metrics.commit_latency.sum,
         # In a sharded store, each cluster is a named group, and a versioned table maps shards to groups.
-        "group": None if database.sharding.shards is None else database.sharding.shards.group_name,
+        "group": None
+        if database.sharding.local_shard_state is None
+        else database.sharding.local_shard_state.group_name,
         "shards_version": 0 if table is None else table.version,
-        **metrics.events.get_recent(float("inf") if request[_ALL_EVENTS] else _MAX_RECENT_EVENT_AGE_S),
+        **metrics.events.build_report(float("inf") if request[_ALL_EVENTS] else _MAX_RECENT_EVENT_AGE_S),
         "user": _describe_user(database.session),
     }
-    if request[_GROUPS]:
+    if request[_CHECK_GROUPS]:
         deadline = asyncio.get_running_loop().time() + _GROUPS_TIMEOUT_S
         overview["silent_groups"] = await database.sharding.find_unresponsive_groups(deadline)
     if not request[_ALL_EVENTS]:

@@ -14,11 +14,11 @@ from raftkv.api.http.parameters import TIMEOUT, WRITE_ERRORS
 from raftkv.api.http.request import BodySpec, Request
 from raftkv.api.http.response import Response
 from raftkv.api.http.routes import RouteTable, response_spec
-from raftkv.base.text import format_over_limit
+from raftkv.base.text import format_size_over_limit
 from raftkv.errors import BadRequest, DiskFull, QuotaExceeded, TooLarge, WorkBudgetExceeded
 from raftkv.state_machine.commands.commands import decode_etcd_import
 from raftkv.state_machine.commands.etcd import ImportChanges, ImportLeases
-from raftkv.state_machine.store.row import FIRST_KEY, format_stored_key, to_client_key
+from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, format_stored_key, to_client_key
 
 routes = RouteTable("nodes", served_by="own_cluster", is_memory_intensive=True)
 
@@ -72,10 +72,10 @@ def _check_key_sizes(part: ImportChanges, max_key_bytes: int) -> None:
     Once imported, such a key could be neither written nor used as a pagination cursor (decision 71).
     """
     for _revision, key, _row in part.changes:
-        # Keys are in their stored form. Those below ``FIRST_KEY`` are internal, and exempt from the limit.
-        if key >= FIRST_KEY and (size_bytes := len(to_client_key(key))) > max_key_bytes:
+        # Keys are in their stored form. Those below ``FIRST_CLIENT_KEY`` are internal, and exempt from the limit.
+        if key >= FIRST_CLIENT_KEY and (size_bytes := len(to_client_key(key))) > max_key_bytes:
             raise TooLarge(
-                f"etcd has a key that is {format_over_limit(size_bytes, max_key_bytes)}. It begins with "
+                f"etcd has a key that is {format_size_over_limit(size_bytes, max_key_bytes)}. It begins with "
                 f"{format_stored_key(key[:_KEY_PREVIEW_BYTES])!r}. "
                 "Raise --max-key-bytes, or delete the key in etcd and compact its history. "
                 "Then run the import again"

@@ -14,7 +14,7 @@ from raftkv.api.admin.users import (
     propagate_accounts_and_respond,
     propagate_deletion_and_respond,
 )
-from raftkv.api.http.documents import ApiDocument, Schema, extra_schema
+from raftkv.api.http.documents import ApiDocument, Schema, json_schema_extra
 from raftkv.api.http.parameters import READ_PARAMS, TIMEOUT, WRITE_ERRORS
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import Response
@@ -53,7 +53,7 @@ class PermissionRequest(KeyOrRangeSelector, kw_only=True):
 class PutRoleRequest(ApiDocument):
     """A role's new permissions."""
 
-    permissions: Annotated[list[PermissionRequest], extra_schema(maxItems=MAX_ROLE_PERMISSIONS)]
+    permissions: Annotated[list[PermissionRequest], json_schema_extra(maxItems=MAX_ROLE_PERMISSIONS)]
 
 
 class Permission(ApiDocument):
@@ -82,7 +82,7 @@ class ListRolesResponse(ApiDocument):
 @routes.add("GET /v1/roles", *READ_PARAMS, returns=response_spec("The roles", ListRolesResponse))
 async def list_roles(request: Request) -> Response:
     """List the roles and their permissions."""
-    await request.ensure_fresh()
+    await request.wait_for_fresh_state()
     roles = request.database.accounts.iter_roles()
     return request.respond(ListRolesResponse(await TimeSlicer().collect(map(_build_role_response, roles))))
 
@@ -96,7 +96,7 @@ async def list_roles(request: Request) -> Response:
 )
 async def get_role(request: Request) -> Response:
     """Show a role's permissions."""
-    await request.ensure_fresh()
+    await request.wait_for_fresh_state()
     role = request.database.accounts.get_role(request[_ROLE_NAME])
     if role is None:
         raise NotFound(f"there is no role {request[_ROLE_NAME]!r}")

@@ -69,7 +69,7 @@ class ListTokensResponse(ApiDocument):
 @routes.add("GET /v1/tokens", *READ_PARAMS, returns=response_spec("The tokens", ListTokensResponse))
 async def list_tokens(request: Request) -> Response:
     """List the tokens, without their secrets."""
-    await request.ensure_fresh()
+    await request.wait_for_fresh_state()
     tokens = await TimeSlicer().collect(
         TokenMetadata(*_get_token_metadata_fields(token)) for token in request.database.accounts.iter_tokens()
     )

@@ -16,7 +16,7 @@ from typing import Annotated
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from raftkv.api.http.documents import ApiDocument, NonNegativeInt, extra_schema
+from raftkv.api.http.documents import ApiDocument, NonNegativeInt, json_schema_extra
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.parameters import (
     READ_PARAMS,
@@ -74,8 +74,8 @@ def account_name_param(
 
 
 _USER_NAME = account_name_param("name", component="UserName", description="The user's name")
-AccountName = Annotated[str, extra_schema(pattern=f"^{NAME_PATTERN}$")]
-_Password = Annotated[str, extra_schema(minLength=_MIN_PASSWORD_CHARS, maxLength=MAX_PASSWORD_CHARS)]
+AccountName = Annotated[str, json_schema_extra(pattern=f"^{NAME_PATTERN}$")]
+_Password = Annotated[str, json_schema_extra(minLength=_MIN_PASSWORD_CHARS, maxLength=MAX_PASSWORD_CHARS)]
 _LimitValue = Annotated[int, Meta(ge=0, le=_MAX_USER_LIMIT)] | UnsetType
 
 
@@ -146,7 +146,7 @@ class RequireCredentialsResponse(AccountChangeResponse):
 @routes.add("GET /v1/users", *READ_PARAMS, returns=response_spec("The users", ListUsersResponse))
 async def list_users(request: Request) -> Response:
     """List the users."""
-    await request.ensure_fresh()
+    await request.wait_for_fresh_state()
     users = await TimeSlicer().collect(map(_build_user_response, request.database.accounts.iter_users()))
     return request.respond(ListUsersResponse(users))
 
@@ -160,7 +160,7 @@ async def list_users(request: Request) -> Response:
 )
 async def get_user(request: Request) -> Response:
     """Show a user."""
-    await request.ensure_fresh()
+    await request.wait_for_fresh_state()
     user = request.database.accounts.get_user(request[_USER_NAME])
     if user is None:
         raise NotFound(f"there is no user {request[_USER_NAME]!r}")
@@ -248,7 +248,7 @@ async def require_credentials(request: Request) -> Response:
         raise BadRequest(
             "the cluster would have no administrator: first create a user with the permission admin"
         )
-    if required and request.database.sharding.shards is not None:
+    if required and request.database.sharding.local_shard_state is not None:
         # The store is sharded, so check that its groups will be able to authenticate to each other.
         request.database.shard_admin.require_node_credentials()
     await accounts.set_auth_required(request.deadline, required=required)
@@ -260,7 +260,7 @@ async def propagate_accounts_and_respond(
 ) -> Response:
     """Respond to an account change once all other reachable groups have applied it."""
     database = request.database
-    if database.sharding.is_home:
+    if database.sharding.is_home_cluster:
         unconfirmed_groups = await database.shard_admin.copy_accounts_to_groups(request.deadline)
         if unconfirmed_groups:
             document.unconfirmed_groups = unconfirmed_groups

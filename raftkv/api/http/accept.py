@@ -37,7 +37,7 @@ class MediaRange(NamedTuple):
         return 0
 
 
-class _OfferRank(NamedTuple):
+class _MediaTypeRank(NamedTuple):
     """The sort key of an offered media type. The highest rank wins."""
 
     weight: float
@@ -46,9 +46,9 @@ class _OfferRank(NamedTuple):
     negated_position: int = 0
 
 
-_UNMENTIONED_RANK = _OfferRank(weight=0.0)
+_UNMENTIONED_RANK = _MediaTypeRank(weight=0.0)
 # A client refuses a type with ``q=0``, which is worse than not mentioning it.
-_REFUSED_RANK = _OfferRank(weight=-1.0)
+_REFUSED_RANK = _MediaTypeRank(weight=-1.0)
 
 
 def get_accept_header(headers: MultiMapping[str]) -> str:
@@ -100,13 +100,15 @@ def negotiate_media_type(offers: tuple[str, ...], accept: str) -> str:
     """
     ranges = parse_media_ranges(accept)
 
-    def rank(offer: str) -> _OfferRank:
+    def rank(offer: str) -> _MediaTypeRank:
         matching_ranges = [media_range for media_range in ranges if media_range.match_specificity(offer)]
         if not matching_ranges:
             return _UNMENTIONED_RANK
         best_range = max(matching_ranges, key=lambda media_range: media_range.match_specificity(offer))
         if best_range.weight == 0:
             return _REFUSED_RANK
-        return _OfferRank(best_range.weight, best_range.match_specificity(offer), -ranges.index(best_range))
+        return _MediaTypeRank(
+            best_range.weight, best_range.match_specificity(offer), -ranges.index(best_range)
+        )
 
     return max(offers, key=rank)

@@ -40,7 +40,7 @@ class RequestCredentials(Protocol):
         """Return whether verifying the credentials requires up-to-date accounts."""
         ...
 
-    def may_be_newly_created(self) -> bool:
+    def may_belong_to_new_account(self) -> bool:
         """Return whether the credentials could belong to an account that hasn't reached this node yet.
 
         This is never the case for another node's root token, which is configured rather than replicated.
@@ -113,7 +113,7 @@ class AdmissionController:
             )
         else:
             # Just after startup, an entry that isn't applied yet may enable authentication.
-            must_catch_up = not accounts.check_caught_up_since_startup()
+            must_catch_up = not accounts.poll_initial_catch_up()
         if must_catch_up:
             try:
                 await self._catch_up_accounts(deadline)
@@ -132,7 +132,7 @@ class AdmissionController:
         try:
             user_database = await credentials.authenticate(deadline)
         except (Unauthenticated, PermissionDenied):
-            deadline = await self._catch_up_after_rejection(
+            deadline = await self._prepare_authentication_retry(
                 credentials, deadline, timeout_s, has_just_caught_up=must_catch_up
             )
 
@@ -149,7 +149,7 @@ class AdmissionController:
             enforce_user_limits(session.usage_limiter, connection)
         return user_database
 
-    async def _catch_up_after_rejection(
+    async def _prepare_authentication_retry(
         self, credentials: RequestCredentials, deadline: float, timeout_s: float, *, has_just_caught_up: bool
     ) -> float:
         """Fetch the account changes that could make ``credentials`` valid. Return the retry's deadline."""
@@ -161,12 +161,12 @@ class AdmissionController:
             deadline = asyncio.get_running_loop().time() + timeout_s
 
         # The credentials may have been created since this node last heard from a leader.
-        accounts_may_be_stale = credentials.may_be_newly_created() or not has_recent_leader_contact
+        accounts_may_be_stale = credentials.may_belong_to_new_account() or not has_recent_leader_contact
         if accounts_may_be_stale and not has_just_caught_up and credentials.needs_account_lookup():
             await self._catch_up_accounts(deadline)
 
         # In a sharded store, they may also have been created since the last sync with the home cluster.
-        if self._database.sharding.shards is not None and credentials.may_be_newly_created():
+        if self._database.sharding.local_shard_state is not None and credentials.may_belong_to_new_account():
             await self._database.shard_admin.accounts_barrier.catch_up(deadline)
         return deadline
 

@@ -107,7 +107,7 @@ class AuditLog:
         record.skip_audit_log = True
         if record.database is None:
             record.path = record.path[:_MAX_ANONYMOUS_PATH_CHARS]
-            if not self._try_admit_anonymous_record():
+            if not self._try_consume_anonymous_quota():
                 self._lost_record_count += 1
                 return
         session = None if record.database is None else record.database.session
@@ -131,13 +131,13 @@ class AuditLog:
                 permission for command in record.commands for permission in iter_required_permissions(command)
             )
             fields["operations"] = [
-                _format_operation(permission) for permission in islice(permissions, _MAX_OPERATIONS)
+                _format_required_permission(permission) for permission in islice(permissions, _MAX_OPERATIONS)
             ]
             # Count what ``islice`` has left in the generator.
             fields["more_operations"] = sum(1 for _ in permissions)
         self._buffer_line(msgspec.json.encode(fields) + b"\n")
 
-    def _try_admit_anonymous_record(self) -> bool:
+    def _try_consume_anonymous_quota(self) -> bool:
         """Count an unauthenticated record, and return whether it is within the rate limit."""
         now_s = time.monotonic()
         if now_s - self._window_started_at_s >= 1:
@@ -225,7 +225,7 @@ def _wait_until_writable(fd: int, deadline_s: float) -> bool:
     return remaining_s > 0 and bool(poll.poll(remaining_s * 1000))
 
 
-def _format_operation(permission: RequiredPermission) -> str:
+def _format_required_permission(permission: RequiredPermission) -> str:
     if permission.lease:
         return f"{permission.action}:lease {permission.lease}"
     return format_permission([permission.action], permission.start, permission.end)

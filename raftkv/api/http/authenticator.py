@@ -41,9 +41,9 @@ _MAX_CACHED_CREDENTIALS = 10_000
 
 # The cache is keyed by the ``Authorization`` header. Other credentials get keys that start with a character
 # that is illegal in headers, so that a forged header can't match them.
-_COMMON_NAME_KEY_PREFIX = "\0"
-_NODE_CERTIFICATE_KEY = "\0\0"
-_ETCD_LOGIN_KEY_PREFIX = "\n"
+_COMMON_NAME_CACHE_PREFIX = "\0"
+_NODE_CERTIFICATE_CACHE_KEY = "\0\0"
+_ETCD_TOKEN_CACHE_PREFIX = "\n"
 
 
 class RequestAuthenticator:
@@ -55,11 +55,11 @@ class RequestAuthenticator:
 
         # Avoids verifying credentials for each request. It needs no invalidation, because each ``Session``
         # reflects the current permissions, and detects when its credentials are no longer valid.
-        self._database_cache: dict[str, AuthorizedDatabase] = {}
+        self._user_view_cache: dict[str, AuthorizedDatabase] = {}
 
-    def _get_cached_database(self, headers: MultiMapping[str]) -> AuthorizedDatabase | None:
+    def _get_cached_user_view(self, headers: MultiMapping[str]) -> AuthorizedDatabase | None:
         """Return the cached database for the ``Authorization`` header, or None if it must be verified."""
-        cached = self._database_cache.get(headers.get(AUTHORIZATION_HEADER, ""))
+        cached = self._user_view_cache.get(headers.get(AUTHORIZATION_HEADER, ""))
         if cached is None or not cached.session.is_valid or len(headers.getall(AUTHORIZATION_HEADER)) > 1:
             return None
         return cached
@@ -75,20 +75,20 @@ class RequestAuthenticator:
         """Return the database for a verified certificate's common name, or None if ``name`` is empty."""
         if not name:
             return None
-        cache_key = _COMMON_NAME_KEY_PREFIX + name
-        cached = self._database_cache.get(cache_key)
+        cache_key = _COMMON_NAME_CACHE_PREFIX + name
+        cached = self._user_view_cache.get(cache_key)
         if cached is not None and cached.session.is_valid:
             return cached
         session = self._credential_verifier.authenticate_certificate(name)
-        return self._create_and_cache_database(cache_key, session)
+        return self._create_and_cache_user_view(cache_key, session)
 
     def _authenticate_node(self) -> AuthorizedDatabase:
         """Return the database for a caller with a verified node certificate."""
-        cached = self._database_cache.get(_NODE_CERTIFICATE_KEY)
+        cached = self._user_view_cache.get(_NODE_CERTIFICATE_CACHE_KEY)
         if cached is not None and cached.session.is_valid:
             return cached
-        session = self._credential_verifier.create_node_session()
-        return self._create_and_cache_database(_NODE_CERTIFICATE_KEY, session)
+        session = self._credential_verifier.create_root_session_for_node()
+        return self._create_and_cache_user_view(_NODE_CERTIFICATE_CACHE_KEY, session)
 
     def is_forwarded_by_node(self, request: web.BaseRequest) -> bool:
         """Return whether a node forwarded the request, as proven by a node certificate or the root token."""
@@ -173,13 +173,13 @@ class RequestAuthenticator:
             raise Unauthenticated(
                 f"the request has {len(auth_headers)} {AUTHORIZATION_HEADER} headers: send one"
             )
-        if (cached := self._get_cached_database(request.headers)) is not None:
+        if (cached := self._get_cached_user_view(request.headers)) is not None:
             # A cache hit would confirm a guessed password, so the rate limit applies here too.
             if cached.session.is_password_login:
                 self._throttle_password_login(request, cached.session)
             return cached
         session = await self._verify_authorization_header(request, auth_headers[0])
-        return self._create_and_cache_database(auth_headers[0], session)
+        return self._create_and_cache_user_view(auth_headers[0], session)
 
     async def _verify_authorization_header(self, request: web.BaseRequest, header: str) -> Session:
         """Verify a Bearer token or a Basic password. A password login is remembered on the connection."""
@@ -239,44 +239,44 @@ class RequestAuthenticator:
             await self.database.accounts.catch_up(deadline)
             if not login_tokens.validate_and_touch_token(token):
                 raise Unauthenticated("the token is unknown, or has expired")
-        cache_key = _ETCD_LOGIN_KEY_PREFIX + token
-        database = self._database_cache.get(cache_key)
+        cache_key = _ETCD_TOKEN_CACHE_PREFIX + token
+        database = self._user_view_cache.get(cache_key)
         if database is None:
             session = (
                 login_tokens.create_session(token)
                 if is_login_token
                 else self._credential_verifier.authenticate_token(token.removeprefix("Bearer "))
             )
-            database = self._create_and_cache_database(cache_key, session)
+            database = self._create_and_cache_user_view(cache_key, session)
         # Reading the permissions raises if the session is no longer valid.
         _ = database.session.permissions
         return database
 
-    def _create_and_cache_database(self, cache_key: str, session: Session) -> AuthorizedDatabase:
-        if len(self._database_cache) >= _MAX_CACHED_CREDENTIALS:
-            self._database_cache.clear()
-        database = self._database_cache[cache_key] = AuthorizedDatabase(self.database, session)
+    def _create_and_cache_user_view(self, cache_key: str, session: Session) -> AuthorizedDatabase:
+        if len(self._user_view_cache) >= _MAX_CACHED_CREDENTIALS:
+            self._user_view_cache.clear()
+        database = self._user_view_cache[cache_key] = AuthorizedDatabase(self.database, session)
         return database
 
 
 class HttpCredentials:
     """Implements ``admission.RequestCredentials`` for HTTP. Stores the user in ``audit_record``."""
 
-    __slots__ = ("_audit_record", "_authenticator", "_http")
+    __slots__ = ("_audit_record", "_authenticator", "_request")
 
     def __init__(
         self, authenticator: RequestAuthenticator, request: web.BaseRequest, audit_record: AuditRecord
     ) -> None:
         self._authenticator = authenticator
-        self._http = request
+        self._request = request
         self._audit_record = audit_record
 
     def needs_account_lookup(self) -> bool:
-        return self._authenticator.needs_account_lookup(self._http)
+        return self._authenticator.needs_account_lookup(self._request)
 
-    def may_be_newly_created(self) -> bool:
+    def may_belong_to_new_account(self) -> bool:
         """Return whether the credentials could belong to an account that hasn't reached this node yet."""
-        scheme, _, token = self._http.headers.get(AUTHORIZATION_HEADER, "").partition(" ")
+        scheme, _, token = self._request.headers.get(AUTHORIZATION_HEADER, "").partition(" ")
         if scheme.lower() == "bearer":
             return looks_like_token(token.strip())
         return self.needs_account_lookup()
@@ -287,7 +287,7 @@ class HttpCredentials:
         Raises ``GroupNotInStore``, and the errors of ``RequestAuthenticator.authenticate``.
         """
         authenticator = self._authenticator
-        request = self._http
+        request = self._request
         database = await authenticator.authenticate(request)
 
         # The forwarding node has already counted the request towards the user's limits.
@@ -309,7 +309,7 @@ class HttpCredentials:
 
 def build_identity_headers(connection: HttpConnection, authorization: str | None) -> dict[str, str]:
     """Return the headers that forward a client's address and credentials to another group."""
-    headers = {FORWARDED_HEADER: connection.client}
+    headers = {FORWARDED_HEADER: connection.client_address}
     if authorization:
         headers[AUTHORIZATION_HEADER] = authorization
     if (name := _get_encoded_certificate_name(connection.transport)) is not None:

@@ -64,19 +64,19 @@ class ManagedConnection(Protocol):
 
     has_sent_nothing: bool
     # Whether the connection carries a watch or another long-running stream. Always False for gRPC.
-    is_watcher: bool
+    has_long_running_stream: bool
     # Whether the node requires a client certificate, and the client has presented none.
     lacks_certificate: bool
     # Unread response bytes that are currently charged to the byte budget.
     unread_bytes: int
 
     @property
-    def has_pausable_streams(self) -> bool:
+    def may_stall_indefinitely(self) -> bool:
         """Whether the connection has streams that must stay open even if the client stops reading."""
         ...
 
     @property
-    def queued_bytes(self) -> int:
+    def unsent_body_bytes(self) -> int:
         """The size of the responses that haven't been passed to the transport yet."""
         ...
 
@@ -245,7 +245,7 @@ class ConnectionRegistry:
         )
         stalls: dict[ManagedConnection, _WriteStall] = {}
         for connection, transport in self._transports.items():
-            unread_bytes = transport.get_write_buffer_size() + connection.queued_bytes
+            unread_bytes = transport.get_write_buffer_size() + connection.unsent_body_bytes
             if unread_bytes:
                 previous = self._stalls.get(connection)
                 # The stall continues unless the unread data has shrunk.
@@ -256,7 +256,7 @@ class ConnectionRegistry:
                 stalls[connection] = _WriteStall(since_s, unread_bytes)
             if unread_bytes or connection.unread_bytes:
                 # Watches charge their events to the byte budget themselves.
-                self.set_unread_bytes(connection, 0 if connection.is_watcher else unread_bytes)
+                self.set_unread_bytes(connection, 0 if connection.has_long_running_stream else unread_bytes)
         self._stalls = stalls
         self._disconnect_stalled(now_s)
 
@@ -265,7 +265,7 @@ class ConnectionRegistry:
 
         def watchers_then_oldest(item: tuple[ManagedConnection, _WriteStall]) -> tuple[bool, float]:
             connection, stall = item
-            return not connection.is_watcher, stall.since_s
+            return not connection.has_long_running_stream, stall.since_s
 
         stalls = sorted(self._stalls.items(), key=watchers_then_oldest)
         exempt = self._select_stall_exempt_connections()
@@ -283,7 +283,9 @@ class ConnectionRegistry:
 
     def _get_stall_timeout_s(self, connection: ManagedConnection, stall: _WriteStall) -> float:
         limits = self._limits
-        timeout_s = (limits.max_watch_stall_ms if connection.is_watcher else limits.max_stall_ms) / 1000
+        timeout_s = (
+            limits.max_watch_stall_ms if connection.has_long_running_stream else limits.max_stall_ms
+        ) / 1000
         # Above the low-water mark, the response may be blocked while it holds a memory reservation.
         may_block_waiters = self.budget.has_waiters and stall.unread_bytes >= _LOW_WATER_BYTES
         if self.budget.is_exhausted or may_block_waiters:
@@ -299,7 +301,7 @@ class ConnectionRegistry:
         unread_by_connection = {
             connection: stall.unread_bytes
             for connection, stall in self._stalls.items()
-            if connection.has_pausable_streams
+            if connection.may_stall_indefinitely
         }
         exempt = set()
         available_bytes = self.budget.max_paused_stream_bytes

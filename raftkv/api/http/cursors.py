@@ -71,7 +71,7 @@ class PageCursor(NamedTuple):
             lookahead_key=lookahead_keys[0] if lookahead_keys else None,
         )
 
-    def get_clamped_bound(self, start: bytes, end: bytes | None) -> bytes:
+    def clamped_boundary_key(self, start: bytes, end: bytes | None) -> bytes:
         """Return the next page's bound, clamped to the requested range.
 
         The bound can't be trusted, because a client may have forged the cursor or changed the range.

@@ -41,7 +41,7 @@ class HttpExchange:
     """One request on a connection, from the arrival of its headers until its response is sent."""
 
     # A request that is sent as a WebSocket message has its complete ``body``, and can't stream its response.
-    is_socket_call = False
+    is_websocket_message = False
     body: bytes | None = None
 
     # The error that the response reports, if any.
@@ -59,7 +59,7 @@ class HttpExchange:
     ) -> None:
         # Use this to identify the client, and the fields below to read the request. For a WebSocket message,
         # this is the WebSocket's handshake.
-        self.http = aiohttp_request
+        self.aiohttp_request = aiohttp_request
         self.method: str = aiohttp_request.method
         self.headers: MultiMapping[str] = aiohttp_request.headers
         self.raw_path = audit_record.path
@@ -69,7 +69,7 @@ class HttpExchange:
         # the proxy-safe form ``/v1/named/kv/-?name=KEY`` to ``/v1/kv/KEY``.
         self.path = audit_record.path
         self.connection = connection
-        self.memory = RequestMemoryTracker(
+        self.memory_tracker = RequestMemoryTracker(
             memory_budget, is_forwarded=FORWARDED_HEADER in aiohttp_request.headers
         )
 
@@ -92,9 +92,9 @@ class HttpExchange:
     @property
     def forwarded_for(self) -> str:
         """The comma-separated addresses in all ``X-Forwarded-For`` headers, unverified."""
-        return ",".join(self.http.headers.getall("X-Forwarded-For", ()))
+        return ",".join(self.aiohttp_request.headers.getall("X-Forwarded-For", ()))
 
-    def cancel_task_on_abandon(self, task: asyncio.Task[Any]) -> None:
+    def cancel_task_on_disconnect(self, task: asyncio.Task[Any]) -> None:
         """Cancel ``task`` when the client disconnects, or immediately if the request is abandoned."""
         tasks_to_cancel = self.connection.tasks_to_cancel_on_disconnect
         tasks_to_cancel.add(task)
@@ -108,17 +108,17 @@ class HttpExchange:
 
     def send_100_continue_if_expected(self) -> None:
         """Send ``100 Continue`` if the client is waiting for it. Raises ``ConnectionError``."""
-        request = self.http
+        request = self.aiohttp_request
         if request.headers.get("Expect", "").lower() == "100-continue" and request.version >= HttpVersion11:
             self.connection.require_open_transport().write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
     # -- the response --------------------------------------------------------------------------------------
 
-    def build_large_response(self, headers: Headers, chunks: list[bytes]) -> AnyResponse:
+    def build_large_response(self, headers: Headers, buffers: list[bytes]) -> AnyResponse:
         """Return a response whose body ``send_response`` writes buffer by buffer, to avoid copying it."""
         response = web.StreamResponse(headers=headers)
-        response.content_length = sum(map(len, chunks))
-        self._large_response = _LargeResponse(response, deque(chunks))
+        response.content_length = sum(map(len, buffers))
+        self._large_response = _LargeResponse(response, deque(buffers))
         return response
 
     async def send_headers(self, response: web.StreamResponse) -> None:
@@ -128,7 +128,7 @@ class HttpExchange:
         character.
         """
         headers = response.headers
-        request = self.http
+        request = self.aiohttp_request
         headers.extend(self.extra_headers)
 
         # Without this header, a cache may reuse a response, even a 404, without revalidating it (RFC 9111).
@@ -152,13 +152,17 @@ class HttpExchange:
         Raises the same errors as ``send_headers``.
         """
         large_response, self._large_response = self._large_response, None
-        if self.memory.reserved_bytes:
+        if self.memory_tracker.reserved_bytes:
             # The reservation was an estimate. From now on, only the response body needs memory.
-            self.memory.resize_reservation(response.content_length or 0)
+            self.memory_tracker.resize_reservation(response.content_length or 0)
         if not response.prepared:
             await self.send_headers(response)
         # Another response, such as an error, may have replaced the large one.
-        if large_response is not None and large_response.response is response and self.http.method != "HEAD":
+        if (
+            large_response is not None
+            and large_response.response is response
+            and self.aiohttp_request.method != "HEAD"
+        ):
             await self._write_large_body(response, large_response.body_buffers)
         await response.write_eof()
 
@@ -166,16 +170,16 @@ class HttpExchange:
         """Write ``buffers``, and charge those that are still unsent to the node's memory budget."""
         connection = self.connection
         slicer = TimeSlicer()
-        connection.queued_bytes = response.content_length or 0
+        connection.unsent_body_bytes = response.content_length or 0
         try:
             while buffers:
                 connection.update_unread_bytes()
                 await slicer.maybe_yield()
-                connection.queued_bytes -= len(buffers[0])
+                connection.unsent_body_bytes -= len(buffers[0])
                 await response.write(buffers.popleft())
         finally:
             buffers.clear()
-            connection.queued_bytes = 0
+            connection.unsent_body_bytes = 0
             connection.update_unread_bytes()
 
     async def write_chunk(
@@ -198,7 +202,7 @@ class HttpExchange:
         is_partial_chunk = remaining_bytes > 0 or is_continuation
         if size_bytes <= MAX_JOINED_BYTES and not is_partial_chunk:
             await stream.write(b"".join(buffers))
-        elif self.http.version >= HttpVersion11:
+        elif self.aiohttp_request.version >= HttpVersion11:
             # A chunk is its size in hexadecimal, CRLF, the data, and CRLF.
             size_line = [] if is_continuation else [b"%x\r\n" % (size_bytes + remaining_bytes)]
             terminator = [] if remaining_bytes else [b"\r\n"]

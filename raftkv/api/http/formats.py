@@ -122,25 +122,25 @@ def _try_decode_bytes_in_bulk(documents: list[Any]) -> list[Any] | None:
 @cache
 def _find_fields_to_convert(cls: Any) -> tuple[str, ...]:
     """Return the fields that ``to_jsonable`` must inspect: none, unless ``cls`` is a struct with bytes."""
-    if not (issubclass(cls, Struct) and _may_have_bytes(cls)):
+    if not (issubclass(cls, Struct) and _type_may_contain_bytes(cls)):
         return ()
     hints = get_type_hints(cls)
     names = [field.name for field in msgspec.structs.fields(cls)]
-    return tuple(name for name in names if not _is_scalar_hint(hints[name]))
+    return tuple(name for name in names if not _is_scalar_type(hints[name]))
 
 
-def _is_scalar_hint(hint: Any) -> bool:
+def _is_scalar_type(hint: Any) -> bool:
     """Return whether ``hint`` consists only of scalar types, like ``int`` or ``str | None``."""
     member_types = get_args(hint) or [hint]
     return _SCALAR_TYPES.issuperset(member_types)
 
 
 @cache
-def _may_have_bytes(hint: Any) -> bool:
+def _type_may_contain_bytes(hint: Any) -> bool:
     """Return whether a value of the type ``hint`` may contain bytes, at any depth."""
     if isinstance(hint, type) and issubclass(hint, Struct):
-        return any(map(_may_have_bytes, get_type_hints(hint).values()))
-    return hint in (bytes, list, Any) or any(map(_may_have_bytes, get_args(hint)))
+        return any(map(_type_may_contain_bytes, get_type_hints(hint).values()))
+    return hint in (bytes, list, Any) or any(map(_type_may_contain_bytes, get_args(hint)))
 
 
 def _dump_json(document: Struct | list[Any]) -> bytes:
@@ -171,7 +171,7 @@ def _iter_json_fragments(value: Any) -> Iterator[bytes]:
             # Strip the quotes from each encoded slice.
             yield msgspec.json.encode(value[start : start + _CHUNK_BYTES])[1:-1]
         yield b'"'
-    elif isinstance(value, Struct) and any(map(_is_worth_splitting, msgspec.structs.astuple(value))):
+    elif isinstance(value, Struct) and any(map(_may_be_large, msgspec.structs.astuple(value))):
         for index, (name, field_value) in enumerate(_iter_json_fields(value)):
             separator = b"," if index else b"{"
             yield b'%b"%b":' % (separator, name.encode())
@@ -189,7 +189,7 @@ def _iter_json_fields(document: Struct) -> Iterator[tuple[str, Any]]:
             yield name, value
 
 
-def _is_worth_splitting(value: Any) -> bool:
+def _may_be_large(value: Any) -> bool:
     """Return whether a field's value may be large enough to justify encoding its struct in fragments."""
     return len(value) > _CHUNK_BYTES if type(value) is bytes else isinstance(value, list | Struct)
 

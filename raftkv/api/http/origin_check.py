@@ -54,7 +54,7 @@ _HOST_PORT_PATTERN = re.compile(r"(\[[0-9A-Fa-f:.]+(?:%[\w.~%-]+)?\]|[^\s:/?#@\[
 _PRIVATE_SUFFIXES = (".localhost", ".local", ".internal", ".svc")
 
 
-class OriginChecker:
+class OriginAndClusterChecker:
     """Validates the host, origin and cluster id of requests, and builds CORS responses.
 
     ``allowed_hosts`` are accepted in addition to the cluster's own host names; ``*.example.com`` matches all
@@ -101,9 +101,9 @@ class OriginChecker:
 
         requested_id = headers.get(CLUSTER_HEADER)
         if requested_id is not None and requested_id != self._node_interface.cluster_id:
-            self._require_group_of_this_store(requested_id)
+            self._reject_foreign_cluster_id(requested_id)
 
-    def _require_group_of_this_store(self, requested_id: str) -> None:
+    def _reject_foreign_cluster_id(self, requested_id: str) -> None:
         """Reject the id of another cluster, unless that cluster is a group of the same store."""
         if self._sharding.is_current_or_replaced_group(requested_id):
             return
@@ -143,7 +143,7 @@ class OriginChecker:
         if path == "/v1/activity" and sender.matches(local_group):
             return
         try:
-            self._sharding.require_sender_in_store(sender)
+            self._sharding.require_sender_in_same_store(sender)
         except GroupNotInStore:
             self._require_initial_catch_up()
             raise

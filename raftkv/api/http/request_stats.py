@@ -159,10 +159,10 @@ class RequestStats:
         # so this request represents only itself.
         weight = 1 if is_within_gap else self._sample_gap
         self._sample_deadline_s = now_s + _MAX_GAP_S
-        self._update_load_and_sample_gap(weight)
+        self._record_load_and_schedule_next_sample(weight)
         return weight
 
-    def _update_load_and_sample_gap(self, weight: int) -> None:
+    def _record_load_and_schedule_next_sample(self, weight: int) -> None:
         """Add ``weight`` to the current bucket, and draw the next sample gap.
 
         The gap depends on the load in the current or the previous bucket, whichever is higher.
@@ -295,14 +295,14 @@ class RequestStats:
         spent_s_by_phase = defaultdict[str, float](float)
         phase_started_at_s = record.started_at_s
         for phase, phase_ended_at_s in (*record.phase_end_times, (last_phase, ended_at_s)):
-            stalled_s = self._measure_stalled_s(phase_started_at_s, phase_ended_at_s)
+            stalled_s = self._measure_loop_stall_s(phase_started_at_s, phase_ended_at_s)
             spent_s_by_phase["busy"] += stalled_s
             spent_s_by_phase[phase] += phase_ended_at_s - phase_started_at_s - stalled_s
             phase_started_at_s = phase_ended_at_s
         longest_first = sorted(spent_s_by_phase.items(), key=lambda pair: -pair[1])
         return {phase: round(duration_s * 1000) for phase, duration_s in longest_first if duration_s >= 0.001}
 
-    def _measure_stalled_s(self, since_s: float, until_s: float) -> float:
+    def _measure_loop_stall_s(self, since_s: float, until_s: float) -> float:
         """Return how long the event loop was blocked between two ``perf_counter`` times."""
         overlaps_s = (
             min(stalled_until_s, until_s) - max(stalled_since_s, since_s)

@@ -10,7 +10,7 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Struct, UnsetType
 
-from raftkv.api.http.documents import ApiDocument, ErrorCode, LeaseId, NonNegativeInt, extra_schema
+from raftkv.api.http.documents import ApiDocument, ErrorCode, LeaseId, NonNegativeInt, json_schema_extra
 from raftkv.base.cluster_id import MOVED_HEADER
 from raftkv.database import ReadFreshness, UnprivilegedNode
 from raftkv.errors import KeyNotFound, Outcome, RaftkvError, ShardMoved
@@ -147,12 +147,12 @@ class LockHolder(ApiDocument):
 class ProblemDetails(Struct):
     """An error (RFC 9457). Which of the optional fields it has depends on its `code`."""
 
-    type: Annotated[str, extra_schema(pattern="^urn:raftkv:error:")]
+    type: Annotated[str, json_schema_extra(pattern="^urn:raftkv:error:")]
     title: str
     status: int
     detail: str
     code: ErrorCode
-    outcome: Annotated[str, extra_schema(enum=list(Outcome))]
+    outcome: Annotated[str, json_schema_extra(enum=list(Outcome))]
     leader: str | UnsetType = UNSET
     retry_after_ms: NonNegativeInt | UnsetType = UNSET
     revision: NonNegativeInt | UnsetType = UNSET

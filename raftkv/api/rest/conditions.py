@@ -50,7 +50,7 @@ def parse_read_condition(request: Request, etag_suffix: str) -> Condition | None
     ``etag_suffix`` identifies the response's format in its ETag. ``If-None-Match`` matches only ETags with
     this suffix, because a cache that holds another format doesn't have this response.
     """
-    return _require_at_most_one_condition(_parse_conditional_headers(request, etag_suffix))
+    return _get_single_condition(_parse_conditional_headers(request, etag_suffix))
 
 
 def parse_write_condition(request: Request) -> Condition | None:
@@ -60,10 +60,10 @@ def parse_write_condition(request: Request) -> Condition | None:
         conditions.append(Condition(ConditionKind.REVISION_IN, (revision,)))
     if request[IF_ABSENT]:
         conditions.append(Condition(ConditionKind.ABSENT))
-    return _require_at_most_one_condition(conditions)
+    return _get_single_condition(conditions)
 
 
-def _require_at_most_one_condition(conditions: list[Condition]) -> Condition | None:
+def _get_single_condition(conditions: list[Condition]) -> Condition | None:
     if len(conditions) > 1:
         raise BadRequest("give one condition: If-Match, If-None-Match, if_revision or if_absent")
     return conditions[0] if conditions else None

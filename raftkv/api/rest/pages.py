@@ -22,10 +22,10 @@ async def read_page_with_reservation(
     A small page that is already in memory needs no reservation, so that case is tried first, unless the
     request already holds a reservation. Any other page may raise ``MemoryUnavailableError``.
     """
-    if view.is_in_memory and not request.exchange.memory.reserved_bytes:
+    if view.is_in_memory and not request.exchange.memory_tracker.reserved_bytes:
         small_limit = min(limit or _SMALL_PAGE_ITEMS, _SMALL_PAGE_ITEMS)
         page = await view.read_page(small_limit, max_bytes=MAX_UNRESERVED_BYTES, **options)
-        is_last_page = page.next_bound is None
+        is_last_page = page.resume_key is None
         is_complete = is_last_page or len(page.items) + len(page.folders) == limit
         if is_complete and page.size_bytes <= MAX_UNRESERVED_BYTES:
             return page

@@ -46,7 +46,7 @@ class TargetGroup(ApiDocument):
     labels: dict[str, str]
 
 
-class _TargetListing(NamedTuple):
+class _TargetsWithRevision(NamedTuple):
     """The targets from one Raft group of a sharded store, or from the whole store if it isn't sharded."""
 
     target_groups: list[TargetGroup]
@@ -63,14 +63,14 @@ _RETURNS_TARGETS = response_spec(
 async def list_all_targets(request: Request) -> AnyResponse:
     """List the instances of all services for Prometheus' `http_sd_configs`."""
 
-    async def read_local_targets() -> _TargetListing:
+    async def read_local_targets() -> _TargetsWithRevision:
         view = request.database.open_range(SERVICE, prefix_end(SERVICE), allow_partial=True)
         page = await read_page_with_reservation(request, view, limit=None)
         rows = [(key, item.value) for key, item in page.items]
-        return _TargetListing(await _build_target_groups(request, rows, page.size_bytes), view.revision)
+        return _TargetsWithRevision(await _build_target_groups(request, rows, page.size_bytes), view.revision)
 
-    def parse_remote_targets(response: Any) -> _TargetListing:
-        return _TargetListing(msgspec.convert(response, list[TargetGroup]))
+    def parse_remote_targets(response: Any) -> _TargetsWithRevision:
+        return _TargetsWithRevision(msgspec.convert(response, list[TargetGroup]))
 
     listings = await gather_from_groups(request, read_local_targets, parse_remote_targets)
     merged = merge(
@@ -84,7 +84,7 @@ async def list_all_targets(request: Request) -> AnyResponse:
 @routes.add("GET /v1/prometheus/services/{name}", SERVICE_NAME, *READ_PARAMS, returns=_RETURNS_TARGETS)
 async def list_targets(request: Request) -> AnyResponse:
     """List the instances of one service for Prometheus' `http_sd_configs`."""
-    await request.ensure_fresh()
+    await request.wait_for_fresh_state()
     # A service's instances are stored like the holders of a lock.
     entries = request.database.locks.get_entries(LockId(SERVICE, request[SERVICE_NAME]))
     rows = [(entry.key, entry.value) for entry in entries]
@@ -131,4 +131,6 @@ def _iter_meta_labels(meta: object) -> Iterable[tuple[str, str]]:
 async def _respond_with_targets(
     request: Request, target_groups: list[TargetGroup], revision: int
 ) -> AnyResponse:
-    return await request.respond_large(target_groups, revision, ITEM_OVERHEAD_BYTES * len(target_groups))
+    return await request.respond_with_large_document(
+        target_groups, revision, ITEM_OVERHEAD_BYTES * len(target_groups)
+    )

@@ -42,7 +42,7 @@ async def wait_for_replication(request: Request, revision: int) -> None:
     if request[REPLICATED] != "all":
         return
     local_node = request.database.node_interface
-    local_group = request.database.sharding.shards
+    local_group = request.database.sharding.local_shard_state
     if unconfirmed_members := await local_node.wait_for_members_to_apply(request.deadline):
         members_phrase = (
             f"member{'s' if len(unconfirmed_members) > 1 else ''} {', '.join(unconfirmed_members)}"
@@ -60,7 +60,7 @@ async def wait_for_replication_in_groups(request: Request, groups: Collection[st
 
     This is ``wait_for_replication`` for a sharded store. The groups are queried concurrently.
     """
-    local_group = request.database.sharding.shards
+    local_group = request.database.sharding.local_shard_state
     if request[REPLICATED] != "all" or local_group is None:
         return
     group_names = sorted(groups)

@@ -14,7 +14,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct
 
-from raftkv.api.http.documents import ApiDocument, DeleteResponse, LeaseId, NonNegativeInt, extra_schema
+from raftkv.api.http.documents import ApiDocument, DeleteResponse, LeaseId, NonNegativeInt, json_schema_extra
 from raftkv.api.http.formats import JSON_FORMAT, ResponseFormat
 from raftkv.api.http.memory_reservation import ITEM_OVERHEAD_BYTES
 from raftkv.api.http.parameters import (
@@ -28,7 +28,7 @@ from raftkv.api.http.parameters import (
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import AnyResponse, Response
 from raftkv.api.http.routes import RouteTable, body_spec, response_spec
-from raftkv.api.http.streams import StateStreamSource, open_watch, state_stream_schemas, stream_events
+from raftkv.api.http.streams import StateStreamSource, build_state_stream_schemas, open_watch, stream_events
 from raftkv.api.rest.locks import LeaseBoundRequest
 from raftkv.api.rest.pages import read_page_with_reservation
 from raftkv.api.sharding.scatter_gather import gather_from_groups
@@ -51,7 +51,7 @@ routes = RouteTable("services")
 
 _WATCH = flag_param("watch", "Return a stream of the instances, now and after each change")
 _MAX_META_DEPTH = 100
-_JsonValue = Annotated[Any, extra_schema(description="Any JSON value")]
+_JsonValue = Annotated[Any, json_schema_extra(description="Any JSON value")]
 
 
 class RegisterInstanceRequest(LeaseBoundRequest, kw_only=True):
@@ -60,7 +60,7 @@ class RegisterInstanceRequest(LeaseBoundRequest, kw_only=True):
     With `if_absent`, the request fails instead of replacing an instance with the same `id`.
     """
 
-    id: Annotated[str, extra_schema(minLength=1, pattern="^[^\\x00]+$")]
+    id: Annotated[str, json_schema_extra(minLength=1, pattern="^[^\\x00]+$")]
     address: Annotated[str, Meta(min_length=1)]
     meta: _JsonValue = None
     if_absent: bool = False
@@ -121,7 +121,7 @@ class StoredInstance(Struct):
 _RETURNS_INSTANCES = response_spec(
     "The running instances, or with `watch=true` a stream of events", ListInstancesResponse
 )
-_EVENT_SCHEMAS = state_stream_schemas("instances", InstancesEvent)
+_EVENT_SCHEMAS = build_state_stream_schemas("instances", InstancesEvent)
 
 
 @routes.add("GET /v1/services", *READ_PARAMS, returns=response_spec("The services", ListServicesResponse))
@@ -157,7 +157,7 @@ async def list_services(request: Request) -> Response:
 )
 async def list_instances(request: Request) -> AnyResponse:
     """List the instances of a service."""
-    await request.ensure_fresh()
+    await request.wait_for_fresh_state()
     service = LockId(SERVICE, request[SERVICE_NAME])
     if request[_WATCH]:
         return await _stream_instances(request, service)

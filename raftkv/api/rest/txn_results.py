@@ -124,10 +124,12 @@ def serialize_txn_result(
     # Report the transaction's revision for every put. A put's own revision is only provisional: if the
     # transaction ends up changing nothing, the next write gets that revision.
     txn_revision = result.revision if revision is None else revision
-    return TxnOpResult(result.succeeded, serialize_results(operations, result.results, txn_revision))
+    return TxnOpResult(
+        result.succeeded, serialize_operation_results(operations, result.results, txn_revision)
+    )
 
 
-def serialize_results(
+def serialize_operation_results(
     operations: Sequence[OperationRequest], results: Sequence[Any], revision: int | None = None
 ) -> list[OperationResponse]:
     """Serialize the result of each operation.
@@ -177,7 +179,7 @@ def _serialize_result(
             return OperationResponse(txn=serialize_txn_result(operation.txn, result, revision))
         case ConditionNotMet() | MalformedResult() | RejectedResult():
             error = rejection_to_error(result)
-            add_keys_to_increment_error(error, operation.payload)
+            add_keys_to_increment_error(error, operation.operation)
             return OperationResponse(error=OperationError(error.code, error.detail))
         case _:
             assert_never(result)
@@ -202,4 +204,4 @@ def _iter_incremented_keys(operation: AnyOperation) -> Iterator[bytes]:
         yield operation.decoded_key or b""
     elif isinstance(operation, TxnRequest):
         for nested in (*operation.then, *operation.otherwise):
-            yield from _iter_incremented_keys(nested.payload)
+            yield from _iter_incremented_keys(nested.operation)

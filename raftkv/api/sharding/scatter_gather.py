@@ -27,7 +27,7 @@ class _GroupResponse(NamedTuple):
     headers: Mapping[str, str]
 
     @property
-    def serving(self) -> bytes:
+    def served_shard_flags(self) -> bytes:
         """One byte per shard, which is 1 if the group serves that shard."""
         return bytes.fromhex(self.headers[SERVED_SHARDS_HEADER.lower()])
 
@@ -43,18 +43,18 @@ async def gather_from_groups(
 
     For a forwarded request, only the local part is returned.
 
-    ``read_local`` reads the local part, and is called after ``Request.ensure_fresh``. ``parse_remote``
+    ``read_local`` reads the local part, and is called after ``Request.wait_for_fresh_state``. ``parse_remote``
     extracts the part from another group's response. Raises the errors of both callbacks, the errors that
     other groups respond with, and ``NoQuorum``.
     """
     # ``shards`` is None if the store isn't sharded.
-    shards_before = request.database.sharding.shards
+    shards_before = request.database.sharding.local_shard_state
     if shards_before is None:
-        await request.ensure_fresh()
+        await request.wait_for_fresh_state()
         local_part = await read_local()
 
         # A lagging node may have learned about the shards during either call.
-        if request.database.sharding.shards is None:
+        if request.database.sharding.local_shard_state is None:
             return [local_part]
 
     _replace_min_revision_with_fresh_read(request)
@@ -79,19 +79,21 @@ async def _try_gather(
 ) -> list[T] | None:
     """Read every group's part once. Return None if a shard move has made the result invalid."""
     sharding = request.database.sharding
-    freshness = await request.ensure_fresh()
-    visibility_before = sharding.visibility
+    freshness = await request.wait_for_fresh_state()
+    visibility_before = sharding.shard_visibility
     local_part = await read_local()
     # The local part is valid only if this group's shards didn't change during the read.
-    if sharding.visibility != visibility_before:
+    if sharding.shard_visibility != visibility_before:
         return None
-    local_shard_flags = visibility_before.serving
+    local_shard_flags = visibility_before.served_shard_flags
     if request.is_forwarded:
         request.exchange.extra_headers[SERVED_SHARDS_HEADER] = local_shard_flags.hex()
         return [local_part]
 
     responses, group_error = await _query_other_groups(request, include_empty_groups=include_empty_groups)
-    if not is_each_shard_served_once([local_shard_flags, *(response.serving for response in responses)]):
+    if not is_each_shard_served_once(
+        [local_shard_flags, *(response.served_shard_flags for response in responses)]
+    ):
         # A group's failure only matters if the other groups don't cover its shards.
         if group_error is not None:
             raise group_error
@@ -136,7 +138,7 @@ async def _query_other_groups(
     groups without shards are queried too, in case the shard table is out of date.
     """
     table = request.database.sharding.table
-    shards = request.database.sharding.shards
+    shards = request.database.sharding.local_shard_state
 
     # The shard table is missing if this group has only just joined.
     if table is None or shards is None:

@@ -23,7 +23,7 @@ from obstore.store import LocalStore, ObjectStore
 from raftkv.backup import s3
 from raftkv.backup.continuous.directory import BackupDirectory, check_mounted
 from raftkv.backup.errors import BackupError, DestinationFull
-from raftkv.backup.store_errors import is_missing_object, translate_store_errors
+from raftkv.backup.store_errors import is_missing_object_error, translate_store_errors
 
 _MAGIC = b"raftkvCB"
 _VERSION = b"\x01"
@@ -96,7 +96,7 @@ class BackupBucket:
             try:
                 data = s3.download(self._store, name)
             except FileNotFoundError as error:
-                if not is_missing_object(error):
+                if not is_missing_object_error(error):
                     raise
                 raise UnreadableObjectError(name, "missing") from None
         body = data[_BODY_OFFSET:]

@@ -115,7 +115,7 @@ class BackupChain:
     def newest_segment(self) -> LogSegmentInfo | None:
         return max(self.segments, key=_segment_end_sort_key, default=None)
 
-    def find_last_segment_starting_by(self, time_ms: int) -> LogSegmentInfo | None:
+    def find_last_segment_at_or_before(self, time_ms: int) -> LogSegmentInfo | None:
         """Return the last segment that starts at or before ``time_ms``.
 
         All entries before that segment are part of the state at ``time_ms``.
@@ -123,12 +123,12 @@ class BackupChain:
         earlier = (segment for segment in self.segments if _UNKNOWN_TIME_MS < segment.since_ms <= time_ms)
         return max(earlier, key=lambda segment: (segment.since_ms, segment.after_index), default=None)
 
-    def find_index_bounds_at(self, time_ms: int) -> tuple[int, int] | None:
+    def find_log_index_bounds_at_time(self, time_ms: int) -> tuple[int, int] | None:
         """Return lower and upper bounds for the last log index at ``time_ms``, or None if unknown.
 
         Names only give the times of whole segments, so the catalog can't tell the exact index.
         """
-        if (start_segment := self.find_last_segment_starting_by(time_ms)) is None:
+        if (start_segment := self.find_last_segment_at_or_before(time_ms)) is None:
             return None
         end_candidates = (
             segment

@@ -75,7 +75,7 @@ def _plan_retention(
     chain: BackupChain, retain_since_ms: int, min_snapshots: int
 ) -> tuple[list[StoredSnapshotInfo], list[LogSegmentInfo]]:
     """Return the snapshots to retain and the segments to delete, keeping ``retain_since_ms`` restorable."""
-    first_needed = chain.find_last_segment_starting_by(retain_since_ms)
+    first_needed = chain.find_last_segment_at_or_before(retain_since_ms)
     if first_needed is None:
         return chain.snapshots, []
     earlier_snapshots = [

@@ -105,7 +105,7 @@ class ClusterCopier:
         """Set the log position and the snapshot schedule from what earlier runs have stored in ``chain``."""
         # No corruption is known yet, so this only removes incomplete snapshots.
         chain = exclude_unusable_objects(chain, corrupt_names=set())
-        self._last_copied_position = _trim_to_last_readable_entry(self._bucket, chain)
+        self._last_copied_position = _recover_last_copied_position(self._bucket, chain)
         if self._last_copied_position is None:
             return
         restore_plan = chain.plan_restore(self._last_copied_position.index)
@@ -125,7 +125,7 @@ class ClusterCopier:
         return self._snapshot_future is not None and not self._snapshot_future.done()
 
     @property
-    def has_last_snapshot_failed(self) -> bool:
+    def is_snapshot_failing(self) -> bool:
         return self._snapshot_retry_at_s is not None
 
     def on_objects_lost(self, intact_chain: BackupChain) -> None:
@@ -281,7 +281,7 @@ class ClusterCopier:
             raise
 
 
-def _trim_to_last_readable_entry(bucket: BackupBucket, chain: BackupChain) -> SnapshotMeta | None:
+def _recover_last_copied_position(bucket: BackupBucket, chain: BackupChain) -> SnapshotMeta | None:
     """Remove unreadable trailing segments from ``chain``, and return its last entry's position.
 
     A power loss may leave such segments behind. Returns None if no segment is left.

@@ -17,7 +17,7 @@ from raftkv.backup.errors import BackupError
 from raftkv.backup.file_systems import (
     is_hard_link_unsupported,
     sync_directory_fd,
-    translate_unsupported_flock,
+    translate_flock_unsupported_error,
 )
 
 _CONFIGURED_MOUNTS = Path("/etc/fstab")
@@ -50,7 +50,7 @@ class BackupDirectory:
                     file.write(data)
                     file.flush()
                     os.fsync(file.fileno())
-                self._link_or_rename(dir_fd, temp_name, name)
+                self._publish_if_absent(dir_fd, temp_name, name)
             except FileExistsError:
                 return False
             finally:
@@ -59,7 +59,7 @@ class BackupDirectory:
             sync_directory_fd(dir_fd)
         return True
 
-    def _link_or_rename(self, dir_fd: int, temp_name: str, name: str) -> None:
+    def _publish_if_absent(self, dir_fd: int, temp_name: str, name: str) -> None:
         """Atomically publish ``temp_name`` as ``name``. Raises ``FileExistsError`` if ``name`` exists."""
         try:
             os.link(temp_name, name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
@@ -70,7 +70,7 @@ class BackupDirectory:
 
             # A rename would overwrite an existing file, so check and rename under a lock. Closing the
             # descriptor releases the lock.
-            with translate_unsupported_flock(self._path):
+            with translate_flock_unsupported_error(self._path):
                 fcntl.flock(dir_fd, fcntl.LOCK_EX)
 
             # NB: Don't use ``os.access``, which would report any I/O error as a missing file.

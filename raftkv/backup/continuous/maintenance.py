@@ -76,7 +76,7 @@ class BackupMaintenance:
         self._warn = warn
         self._clock = clock
         # Object sizes by name, from the last listing.
-        self._listed_sizes: dict[str, int] = {}
+        self._last_listing: dict[str, int] = {}
         self._listed_at_s = -inf
         self._has_pruned_since_listing = True
         self._corrupt_objects = frozenset[str]()
@@ -91,7 +91,7 @@ class BackupMaintenance:
         The operator is warned about objects that were lost since the last listing, even if only older restore
         points depend on them.
         """
-        interval_s = min(_MAX_LISTING_AGE_S, len(self._listed_sizes) / _LISTED_OBJECTS_PER_S)
+        interval_s = min(_MAX_LISTING_AGE_S, len(self._last_listing) / _LISTED_OBJECTS_PER_S)
         if not force and not self.is_bucket_full and self._clock() < self._listed_at_s + interval_s:
             return
         listing = self.list_objects_and_report_losses()
@@ -105,7 +105,7 @@ class BackupMaintenance:
                 f"{self._bucket.url}: the object {missing[0]} is missing{others_clause}, so some restore "
                 "points may be lost. Make sure that no other program or lifecycle rule deletes objects there"
             )
-        self._listed_sizes = listing
+        self._last_listing = listing
         self._listed_at_s = self._clock()
         self._has_pruned_since_listing = False
         self._corrupt_objects &= frozenset(listing)
@@ -157,15 +157,15 @@ class BackupMaintenance:
         is_bucket_full = self.is_bucket_full
         self.is_bucket_full = False
         self._has_pruned_since_listing = True
-        for cluster_id in group_into_chains(self._listed_sizes):
+        for cluster_id in group_into_chains(self._last_listing):
             # Don't prune aggressively during a snapshot upload, because objects that the snapshot needs look
             # unused until it is complete.
             copier = self._get_copiers().get(cluster_id)
             is_taking_snapshot = copier is not None and copier.is_taking_snapshot
             self._delete_expired_objects(cluster_id, aggressive=is_bucket_full and not is_taking_snapshot)
         self._retention.save()
-        for chain in self._build_intact_chains(self._listed_sizes).values():
-            now_ms = self._get_age_reference_time_ms(chain)
+        for chain in self._build_intact_chains(self._last_listing).values():
+            now_ms = self._now_for_retention_ms(chain)
             for read_error in compaction.merge_segments(self._bucket, chain, now_ms):
                 self._handle_corrupt_object(read_error.name)
 
@@ -178,20 +178,20 @@ class BackupMaintenance:
         # Unused read capacity accumulates for at most one interval.
         self._scrub_throttled_until_s = max(self._scrub_throttled_until_s, now_s - MAINTENANCE_INTERVAL_S)
         reread_interval_s = (
-            len(self._listed_sizes) / _REREAD_OBJECTS_PER_S
-            + sum(self._listed_sizes.values()) / _REREAD_BYTES_PER_S
+            len(self._last_listing) / _REREAD_OBJECTS_PER_S
+            + sum(self._last_listing.values()) / _REREAD_BYTES_PER_S
         )
         due_names = [
             name
             for name, due_at_s in self._scrub_due_at_s.items()
-            if due_at_s <= now_s and name in self._listed_sizes
+            if due_at_s <= now_s and name in self._last_listing
         ]
         due_names.sort(key=self._get_scrub_priority, reverse=True)
         for name in due_names[:_MAX_READS_PER_SCRUB]:
             if self._scrub_throttled_until_s >= now_s:
                 break
             self._scrub_due_at_s[name] = now_s + reread_interval_s
-            self._scrub_throttled_until_s += self._listed_sizes[name] / _MAX_SCRUB_BYTES_PER_S
+            self._scrub_throttled_until_s += self._last_listing[name] / _MAX_SCRUB_BYTES_PER_S
             self._verify_object(name)
 
     def _get_scrub_priority(self, name: str) -> tuple[float, bool, str]:
@@ -216,7 +216,7 @@ class BackupMaintenance:
                 self._handle_corrupt_object(name)
             return False
         self._corrupt_objects -= {name}
-        self._metrics.read_back_bytes.inc(self._listed_sizes[name])
+        self._metrics.read_back_bytes.inc(self._last_listing[name])
         return True
 
     def _handle_corrupt_object(self, name: str) -> None:
@@ -236,7 +236,7 @@ class BackupMaintenance:
         read back first. If it is unreadable (missing or corrupt), the expired objects are recomputed without
         it.
         """
-        listed_chain = group_into_chains(self._listed_sizes)[cluster_id]
+        listed_chain = group_into_chains(self._last_listing)[cluster_id]
         unreadable_chunks: set[str] = set()
         while True:
             intact_chain = compaction.exclude_unusable_objects(
@@ -250,8 +250,8 @@ class BackupMaintenance:
 
         expired += self._find_expired_corrupt_segments(listed_chain, intact_chain, set(expired))
         unique_expired = dict.fromkeys(expired)
-        self._listed_sizes = {
-            name: size for name, size in self._listed_sizes.items() if name not in unique_expired
+        self._last_listing = {
+            name: size for name, size in self._last_listing.items() if name not in unique_expired
         }
         self._bucket.delete(list(unique_expired))
 
@@ -296,13 +296,13 @@ class BackupMaintenance:
             return []
         # Ages are normally measured from the newest segment. A full bucket accepts no new segments, so use
         # the real time, or nothing more would expire.
-        now_ms = int(time.time() * 1000) if aggressive else self._get_age_reference_time_ms(chain)
+        now_ms = int(time.time() * 1000) if aggressive else self._now_for_retention_ms(chain)
         is_active = chain.cluster_id in self._get_copiers()
         return compaction.find_expired_objects(
             chain, now_ms - retain_ms, now_ms, is_cluster_active=is_active, is_bucket_full=aggressive
         )
 
-    def _get_age_reference_time_ms(self, chain: BackupChain) -> int:
+    def _now_for_retention_ms(self, chain: BackupChain) -> int:
         """Return the current Unix time for calculating the age of a chain's objects.
 
         For a cluster that is still backed up, the time is capped at the end of its newest segment, so that
@@ -315,12 +315,12 @@ class BackupMaintenance:
 
     def _find_missing_objects(self, listing: dict[str, int]) -> list[str]:
         """Return the objects that disappeared since the last listing without being merged or expiring."""
-        unlisted_names = self._listed_sizes.keys() - listing.keys()
+        unlisted_names = self._last_listing.keys() - listing.keys()
         if not unlisted_names:
             return []
         current_chains = group_into_chains(listing)
         missing = []
-        for cluster_id, chain_of_both_listings in group_into_chains(self._listed_sizes | listing).items():
+        for cluster_id, chain_of_both_listings in group_into_chains(self._last_listing | listing).items():
             empty_chain = BackupChain(chain_of_both_listings.home_cluster_id, cluster_id)
             current_chain = current_chains.get(cluster_id, empty_chain)
             unmerged_names = _exclude_merged_segments(unlisted_names, chain_of_both_listings, current_chain)

@@ -31,11 +31,11 @@ from raftkv.backup.errors import BackupError, translate_os_errors
 from raftkv.backup.parts import BackupPart, find_part_for_shard, write_tar
 from raftkv.backup.progress import CHUNKS_UNIT, Progress, track_progress
 from raftkv.consensus.types import Entry, EntryKind
-from raftkv.replica.excerpt import decode_entry_wall_ms, get_entry_position
+from raftkv.replica.excerpt import decode_entry_unix_time_ms, get_entry_position
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.sharding.owners import TABLE_KEY, ShardOwnerTable
-from raftkv.state_machine.engine.shards import STATE_KEY, LocalShardState, ShardStage
+from raftkv.state_machine.engine.sharding.owners import OWNER_TABLE_KEY, ShardOwnerTable
+from raftkv.state_machine.engine.shards import GROUP_STATE_KEY, LocalShardState, ShardStage
 from raftkv.state_machine.store.ring import SHARDS
 from raftkv.storage.snapshot import SnapshotEncoder, SnapshotReader
 
@@ -63,7 +63,7 @@ class _NotRestorableError(Exception):
 
 
 @dataclass
-class _ReplayedPart:
+class _ReplayedCluster:
     """A cluster after replay: its new snapshot, in ``file``, and its shard state."""
 
     # The cluster's snapshots and log segments in the bucket.
@@ -100,7 +100,7 @@ class _ReplayedPart:
                     self.shard_change_indexes[shard] = index
             self.group_name = machine.shards.group_name
             self.local_shards = new_shards
-        if (item := machine.store.get(TABLE_KEY)) is not None:
+        if (item := machine.store.get(OWNER_TABLE_KEY)) is not None:
             self.shard_table = ShardOwnerTable.decode(item.value)
             for group in self.shard_table.groups.values():
                 self.cluster_added_indexes.setdefault(group.cluster_id, index)
@@ -154,7 +154,7 @@ class _BackupReplayer:
         self._unreadable_objects: dict[str, UnreadableObjectError] = {}
         self._refresh_listing()
 
-    def _discard_replayed_parts(self) -> None:
+    def _delete_temp_files(self) -> None:
         """Delete the temporary files of all replays so far. An ``ExitStack`` stays usable after ``close``."""
         self._temp_files.close()
 
@@ -223,12 +223,12 @@ class _BackupReplayer:
         except _NotRestorableError:
             return set(self._chains)
         finally:
-            self._discard_replayed_parts()
+            self._delete_temp_files()
         if not table:
             return {self._home_cluster_id}
         return {self._home_cluster_id} | {group.cluster_id for group in table.groups.values()}
 
-    def replay_to_time(self, target_ms: int | None) -> list[_ReplayedPart]:
+    def replay_to_time(self, target_ms: int | None) -> list[_ReplayedCluster]:
         """Replay all clusters to ``target_ms``, and return them, with the home cluster first.
 
         On failure, raises ``BackupError`` with a message that suggests the nearest restore points.
@@ -257,7 +257,7 @@ class _BackupReplayer:
         for _ in range(_MAX_REPLAY_ATTEMPTS):
             if candidate_ms is None:
                 return None
-            self._discard_replayed_parts()
+            self._delete_temp_files()
             try:
                 self._replay_all_clusters(candidate_ms)
             except _NotRestorableError as error:
@@ -274,7 +274,7 @@ class _BackupReplayer:
         gap_ends_ms = []
         for chain in self._chains.values():
             is_home_cluster = chain.cluster_id == self._home_cluster_id
-            if not is_home_cluster and not chain.find_last_segment_starting_by(target_ms):
+            if not is_home_cluster and not chain.find_last_segment_at_or_before(target_ms):
                 # This cluster's backup hadn't started by the target time.
                 continue
             remaining_windows = [
@@ -284,7 +284,7 @@ class _BackupReplayer:
                 gap_ends_ms.append(remaining_windows[0].since_ms)
         return max(gap_ends_ms, default=None)
 
-    def _replay_all_clusters(self, target_ms: int | None) -> list[_ReplayedPart]:
+    def _replay_all_clusters(self, target_ms: int | None) -> list[_ReplayedCluster]:
         """Replay the clusters so that together they have all shards. Return them, home cluster first.
 
         Their clocks differ, and their logs end at different times, so a moving shard can go missing. For
@@ -295,7 +295,7 @@ class _BackupReplayer:
         """
         home_id = self._home_cluster_id
         max_index_by_id: dict[str, int] = {}
-        replayed_by_id: dict[str, _ReplayedPart] = {}
+        replayed_by_id: dict[str, _ReplayedCluster] = {}
         for _ in range(_MAX_REPLAY_ATTEMPTS):
             if home_id not in replayed_by_id:
                 replayed_by_id[home_id] = self._replay_cluster(
@@ -309,13 +309,13 @@ class _BackupReplayer:
             names_by_id = {group.cluster_id: name for name, group in home_cluster.shard_table.groups.items()}
             for cluster_id, name in names_by_id.items():
                 if cluster_id not in replayed_by_id:
-                    replayed_by_id[cluster_id] = self._replay_other_group(
+                    replayed_by_id[cluster_id] = self._replay_non_home_cluster(
                         home_cluster, cluster_id, name, target_ms, max_index_by_id.get(cluster_id)
                     )
                 if cluster_id != home_id:
                     clusters.append(replayed_by_id[cluster_id])
 
-            rewinds = _find_index_limits(clusters)
+            rewinds = _plan_rewinds_for_missing_shards(clusters)
             if not rewinds:
                 return clusters
             for cluster_id, max_index in rewinds.items():
@@ -325,14 +325,14 @@ class _BackupReplayer:
             "some shards are missing from all groups", _find_last_restore_point(home_cluster.chain, target_ms)
         )
 
-    def _replay_other_group(
+    def _replay_non_home_cluster(
         self,
-        home_cluster: _ReplayedPart,
+        home_cluster: _ReplayedCluster,
         cluster_id: str,
         group_name: str,
         target_ms: int | None,
         max_index: int | None,
-    ) -> _ReplayedPart:
+    ) -> _ReplayedCluster:
         try:
             return self._replay_cluster(cluster_id, f"group {group_name}", target_ms, max_index)
         except _NotRestorableError as error:
@@ -345,7 +345,7 @@ class _BackupReplayer:
 
     def _replay_cluster(
         self, cluster_id: str, display_name: str, target_ms: int | None, max_index: int | None = None
-    ) -> _ReplayedPart:
+    ) -> _ReplayedCluster:
         """Replay one cluster up to the entry ``max_index``, if given, and otherwise to ``target_ms``.
 
         Raises ``_NotRestorableError``.
@@ -357,7 +357,7 @@ class _BackupReplayer:
                 if max_index is not None:
                     last_index = max_index
                 elif target_ms is not None:
-                    last_index = self._find_last_index_to_apply(chain, target_ms)
+                    last_index = self._find_last_index_at_time(chain, target_ms)
                 else:
                     last_index = self._find_last_backed_up_index(chain)
                 if last_index is None or (plan := chain.plan_restore(last_index)) is None:
@@ -378,10 +378,10 @@ class _BackupReplayer:
         unreadable_segments = unreadable_chain.segments if unreadable_chain else []
         return max((segment.last_index for segment in chain.segments + unreadable_segments), default=None)
 
-    def _find_last_index_to_apply(self, chain: BackupChain, target_ms: int) -> int | None:
+    def _find_last_index_at_time(self, chain: BackupChain, target_ms: int) -> int | None:
         """Return the log's last index at ``target_ms``, if known. Raises ``UnreadableObjectError``."""
         # The listing narrows the index down to a range, and the entries' timestamps give the exact index.
-        bounds = chain.find_index_bounds_at(target_ms)
+        bounds = chain.find_log_index_bounds_at_time(target_ms)
         if bounds is None:
             return None
         after_index, last_index = bounds
@@ -389,7 +389,7 @@ class _BackupReplayer:
         if segments is None:
             return None
         for entry in self._read_entries(chain, segments, after_index, last_index):
-            if decode_entry_wall_ms(entry) > target_ms:
+            if decode_entry_unix_time_ms(entry) > target_ms:
                 return entry.index - 1
         return last_index
 
@@ -412,7 +412,7 @@ class _BackupReplayer:
         snapshot: StoredSnapshotInfo,
         segments: Sequence[LogSegmentInfo],
         last_index: int,
-    ) -> _ReplayedPart:
+    ) -> _ReplayedCluster:
         """Apply the entries up to ``last_index`` to ``snapshot``, and write the result to a temporary file.
 
         Raises ``UnreadableObjectError``.
@@ -420,7 +420,7 @@ class _BackupReplayer:
         machine, reader = self._load_snapshot(chain, snapshot)
         last_applied = reader.meta
         file = self._temp_files.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-        cluster = _ReplayedPart(
+        cluster = _ReplayedCluster(
             chain,
             file,
             group_name="",
@@ -480,7 +480,7 @@ def _explain_why_not_restorable(chain: BackupChain, display_name: str, target_ms
     if target_ms is not None:
         if chain.newest_segment is not None and target_ms > chain.newest_segment.until_ms:
             return f"the backup of {display_name} ends before it"
-        if chain.segments and chain.find_last_segment_starting_by(target_ms) is None:
+        if chain.segments and chain.find_last_segment_at_or_before(target_ms) is None:
             return f"the backup of {display_name} has nothing that old"
     return f"a snapshot or log entries of {display_name} are missing"
 
@@ -507,10 +507,10 @@ def _intersect_windows(
 
 def _get_shard_state_revisions(machine: KvMachine) -> tuple[int, int]:
     """Return the revisions at which the machine's shard state and its shard table last changed."""
-    return machine.store.mod_revision(STATE_KEY), machine.store.mod_revision(TABLE_KEY)
+    return machine.store.get_mod_revision(GROUP_STATE_KEY), machine.store.get_mod_revision(OWNER_TABLE_KEY)
 
 
-def _find_index_limits(clusters: Sequence[_ReplayedPart]) -> dict[str, int]:
+def _plan_rewinds_for_missing_shards(clusters: Sequence[_ReplayedCluster]) -> dict[str, int]:
     """For each shard that no cluster has, plan to undo the latest step of its move.
 
     Returns a mapping from cluster id to the index of the last entry that may be applied.
@@ -521,17 +521,19 @@ def _find_index_limits(clusters: Sequence[_ReplayedPart]) -> dict[str, int]:
         # Epoch 0 leaves the shard table out of the decision.
         is_missing = find_part_for_shard(states, table_epoch=0) is None
         if is_missing:
-            cluster_to_rewind = _find_part_furthest_in_move(clusters, shard)
+            cluster_to_rewind = _find_cluster_with_newest_shard_state(clusters, shard)
             cluster_id = cluster_to_rewind.chain.cluster_id
             max_index = cluster_to_rewind.shard_change_indexes[shard] - 1
             max_index_by_id[cluster_id] = min(max_index, max_index_by_id.get(cluster_id, max_index))
     return max_index_by_id
 
 
-def _find_part_furthest_in_move(clusters: Sequence[_ReplayedPart], shard: int) -> _ReplayedPart:
+def _find_cluster_with_newest_shard_state(
+    clusters: Sequence[_ReplayedCluster], shard: int
+) -> _ReplayedCluster:
     """Return the cluster with the highest epoch for ``shard``. On a tie, prefer one that has dropped it."""
 
-    def get_move_progress(cluster: _ReplayedPart) -> tuple[int, bool]:
+    def get_move_progress(cluster: _ReplayedCluster) -> tuple[int, bool]:
         state = cluster.local_shards[shard]
         has_dropped_shard = state.stage is ShardStage.NONE
         return state.epoch, has_dropped_shard

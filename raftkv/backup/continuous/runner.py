@@ -35,7 +35,7 @@ from raftkv.base.threads import run_in_daemon_thread
 from raftkv.client.retry_state import is_transient
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.replica.excerpt import CUSTOM_STATE_UNSUPPORTED
-from raftkv.state_machine.engine.custom_chunks import is_custom_chunk
+from raftkv.state_machine.engine.custom_chunks import is_custom_state_chunk
 from raftkv.storage.files import ReadableFile
 from raftkv.storage.snapshot import SnapshotReader
 
@@ -84,7 +84,7 @@ class _RemoteClusterSource:
         """Fail early if the user lacks permission for backups, or the cluster has a custom state machine."""
         with translate_node_errors(), self.open_snapshot() as download:
             reader = SnapshotReader(download, Path("the node's snapshot"))
-            if is_custom_chunk(next(iter(reader), b"")):
+            if is_custom_state_chunk(next(iter(reader), b"")):
                 raise BadRequest(CUSTOM_STATE_UNSUPPORTED)
 
     def close(self) -> None:
@@ -161,7 +161,7 @@ class ContinuousBackup:
             warn: Called from several threads with a message after a failure.
         """
         self._started_at_s = time.monotonic()
-        self.metrics = BackupMetrics(self._get_group_lags_s, self._is_ready)
+        self.metrics = BackupMetrics(self._get_group_lags_s, self._has_recent_restore_points)
         self._inform = inform
         self._warning_throttle = WarningThrottle(warn)
         self._client = client
@@ -201,9 +201,9 @@ class ContinuousBackup:
                 or an error occurred that a retry can't fix.
             RaftkvError: The cluster rejected the backup. Raised only at startup.
         """
-        self._thread_futures.append(run_in_daemon_thread(self._run_discovery_loop))
+        self._thread_futures.append(run_in_daemon_thread(self._run_discovery_thread))
         while not get_signal_count():
-            self._wait_and_raise_thread_errors()
+            self._poll_threads_for_errors()
         self._stop_requested_at_s = time.monotonic()
         self._stop_requested.set()
         while not self._final_writes_verified.is_set():
@@ -211,7 +211,7 @@ class ContinuousBackup:
                 raise self._make_incomplete_backup_error("before the second signal")
             if time.monotonic() > self._stop_requested_at_s + stop_timeout_s:
                 raise self._make_incomplete_backup_error(f"within {stop_timeout_s:g} s (--stop-timeout)")
-            self._wait_and_raise_thread_errors()
+            self._poll_threads_for_errors()
         self._inform(f"Stopped. {self._bucket.url} has all writes that were acknowledged before the signal")
 
     def _get_group_lags_s(self) -> dict[str, float]:
@@ -219,14 +219,14 @@ class ContinuousBackup:
         lags_s = {group.name: group.get_lag_s() for group in self._groups.values()}
         return lags_s or {"": time.monotonic() - self._started_at_s}
 
-    def _is_ready(self) -> bool:
+    def _has_recent_restore_points(self) -> bool:
         """Return whether this process has stored a recent restore point for every group."""
         groups = self._groups.values()
         return bool(groups) and all(
             group.is_restorable_to(time.monotonic() - _MAX_READY_LAG_S) for group in groups
         )
 
-    def _wait_and_raise_thread_errors(self) -> None:
+    def _poll_threads_for_errors(self) -> None:
         """Wait briefly, then re-raise the error of any thread that has failed."""
         self._final_writes_verified.wait(_STOP_POLL_INTERVAL_S)
         for finished in [future for future in self._thread_futures if future.done()]:
@@ -254,7 +254,7 @@ class ContinuousBackup:
             f"command again to copy them{warning_note}"
         )
 
-    def _run_discovery_loop(self) -> None:
+    def _run_discovery_thread(self) -> None:
         """Start the backup, then poll the shard table until shutdown has copied the final writes."""
         initial_table = self._run_startup_step_with_retries(self._client.shards.table)
         home = initial_table.group(initial_table.home)
@@ -266,10 +266,10 @@ class ContinuousBackup:
             table = self._run_startup_step_with_retries(home_source.fetch_shard_table)
             self._reconcile_groups(table, chains)
             self._thread_futures.append(run_in_daemon_thread(self._run_maintenance_loop))
-            self._poll_shard_table(home_source, table, chains)
+            self._poll_shard_table_until_shutdown(home_source, table, chains)
         self._final_writes_verified.set()
 
-    def _poll_shard_table(
+    def _poll_shard_table_until_shutdown(
         self, home_source: _RemoteClusterSource, table: ShardTable, chains: dict[str, BackupChain]
     ) -> None:
         """Keep the copy threads in line with the shard table, until the final writes are in the bucket."""
@@ -298,12 +298,12 @@ class ContinuousBackup:
         # Avoid a duplicate warning: the home cluster's copier usually fails too, and reports the cause.
         if is_stale and not self._groups[self._home_cluster_id].last_warning:
             self._report_failure(
-                self._diagnose_replaced_cluster() or f"the cluster can't be read: {error}{_RETRY_SUFFIX}"
+                self._detect_cluster_replacement() or f"the cluster can't be read: {error}{_RETRY_SUFFIX}"
             )
 
     def _recheck_final_writes_in_bucket(self) -> bool:
         """Check the bucket for missing objects, and return whether the final writes can still be restored."""
-        with self._warn_on_failure("the backup can't be checked"):
+        with self._convert_errors_to_warnings("the backup can't be checked"):
             self._maintenance.list_objects_and_report_losses()
             if self._are_final_writes_copied():
                 return True
@@ -381,7 +381,7 @@ class ContinuousBackup:
                 pass_started_at_s = time.monotonic()
                 has_more_work = False
                 subject = f"the backup of group {group.name}" if len(self._groups) > 1 else "the backup"
-                with self._warn_on_failure(f"{subject} failed", group):
+                with self._convert_errors_to_warnings(f"{subject} failed", group):
                     if not group.copier:
                         group.copier = self._create_copier(group, chain)
                     copier = group.copier
@@ -391,7 +391,7 @@ class ContinuousBackup:
                         has_more_work = copier.copy_new_entries(force_segment=self._stop_requested.is_set())
 
                     is_up_to_date = (
-                        group.is_restorable_to(pass_started_at_s) and not copier.has_last_snapshot_failed
+                        group.is_restorable_to(pass_started_at_s) and not copier.is_snapshot_failing
                     )
                     # Report the first success, and each recovery from a failure.
                     if is_up_to_date and (group.last_warning or not has_reported_up_to_date):
@@ -417,19 +417,21 @@ class ContinuousBackup:
 
     def _run_maintenance_loop(self) -> None:
         while not self._stop_requested.wait(MAINTENANCE_INTERVAL_S):
-            with self._warn_on_failure("the backup can't be checked"):
+            with self._convert_errors_to_warnings("the backup can't be checked"):
                 # If the record of the bucket's owner is missing or changed, other objects may be gone too.
                 has_lost_ownership = self._bucket.read_owner_cluster_id() != self._home_cluster_id
                 self._maintenance.refresh_listing_if_due(force=has_lost_ownership)
                 if has_lost_ownership:
                     self._claim_bucket()
-            with self._warn_on_failure("old objects weren't merged or deleted"):
+            with self._convert_errors_to_warnings("old objects weren't merged or deleted"):
                 self._maintenance.prune_and_merge()
-            with self._warn_on_failure("the backup can't be checked"):
+            with self._convert_errors_to_warnings("the backup can't be checked"):
                 self._maintenance.scrub_objects()
 
     @contextmanager
-    def _warn_on_failure(self, prefix: str, group: _GroupBackupState | None = None) -> Iterator[None]:
+    def _convert_errors_to_warnings(
+        self, prefix: str, group: _GroupBackupState | None = None
+    ) -> Iterator[None]:
         """Turn backup and client errors into warnings, so that the caller's loop retries.
 
         Each warning starts with ``prefix``. ``BackupDivergedError`` is fatal, and propagates.
@@ -449,12 +451,12 @@ class ContinuousBackup:
             self._report_failure(f"{prefix}: {error}{_RETRY_SUFFIX}", group)
         except RaftkvError as error:
             is_home_group = group is self._groups.get(self._home_cluster_id)
-            reason = self._diagnose_replaced_cluster() if is_home_group else None
+            reason = self._detect_cluster_replacement() if is_home_group else None
             if not reason:
                 reason = str(error).rstrip(".") + _RETRY_SUFFIX
             self._report_failure(f"{prefix}: {reason}", group)
 
-    def _diagnose_replaced_cluster(self) -> str | None:
+    def _detect_cluster_replacement(self) -> str | None:
         """Return a warning if the endpoints now belong to another store, or else None."""
         with suppress(RaftkvError), self._client.with_endpoints(self._client.endpoints) as client:
             table = client.shards.table(timeout=_REPLACEMENT_CHECK_TIMEOUT_S)

@@ -9,15 +9,15 @@ from typing import Any
 import click
 
 from raftkv import Client
-from raftkv.cli.options import read_options
-from raftkv.cli.output import escape_bytes, print_json, print_rows
+from raftkv.cli.options import pass_read_client
+from raftkv.cli.output import escape_bytes, print_json, print_table
 
 # Maps each table of request counts in the activity report to the heading of its name column.
 _COLUMN_BY_TABLE = {"users": "user", "clients": "client", "prefixes": "prefix", "nodes": "node"}
 
 
 @click.command()
-@read_options
+@pass_read_client
 def top(client: Client, output: str) -> None:
     """Show the busiest users, clients and prefixes.
 
@@ -37,13 +37,13 @@ def top(client: Client, output: str) -> None:
         ]
         if rows:
             click.echo()
-            print_rows(("requests", "share", column), rows, numbers=("requests", "share"))
+            print_table(("requests", "share", column), rows, numbers=("requests", "share"))
     _print_warnings(activity)
 
 
 @click.command()
 @click.option("--limit", type=click.IntRange(min=1), default=20, metavar="N", help="Show the latest N.")
-@read_options
+@pass_read_client
 def slow(limit: int, client: Client, output: str) -> None:
     """Show recent requests that took over 100 ms, and why.
 
@@ -66,7 +66,7 @@ def slow(limit: int, client: Client, output: str) -> None:
         print_json({"slow": latest, "warnings": activity["warnings"]})
         return
     columns = ("time", "node", "user", "client", "request", "key", "status", "ms", "spent on")
-    print_rows(
+    print_table(
         columns,
         [_format_slow_request_row(request) for request in latest],
         empty="No slow requests",

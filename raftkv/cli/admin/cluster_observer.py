@@ -193,7 +193,7 @@ class ClusterObserver:
         """Whether every endpoint has been polled at least once."""
         return len(self._polled_endpoints) == len(self._nodes_by_endpoint)
 
-    def record_response(self, endpoint: str, report: Mapping[str, Any], now_s: float) -> list[ClusterEvent]:
+    def record_status(self, endpoint: str, report: Mapping[str, Any], now_s: float) -> list[ClusterEvent]:
         before = self._nodes_by_endpoint[endpoint]
         is_first_poll = endpoint not in self._polled_endpoints
         node_id = str(report.get("node") or endpoint)
@@ -212,7 +212,7 @@ class ClusterObserver:
             events.append(
                 ClusterEvent(now_s, "election", f"{node_id} {action}, term {after.get_reported_int('term')}")
             )
-        return self._record_events(events + self._update_known_leader(now_s))
+        return self._record_events(events + self._track_leader_change(now_s))
 
     def record_unreachable(self, endpoint: str, reason: str, now_s: float) -> list[ClusterEvent]:
         before = self._nodes_by_endpoint[endpoint]
@@ -231,7 +231,7 @@ class ClusterObserver:
             )
             role_note = ", the leader," if was_leader else ""
             events.append(ClusterEvent(now_s, "lost", f"{before.name}{role_note} doesn't respond: {reason}"))
-        return self._record_events(events + self._update_known_leader(now_s))
+        return self._record_events(events + self._track_leader_change(now_s))
 
     def record_group_outages(self, outages: Mapping[str, str] | None, now_s: float) -> list[ClusterEvent]:
         """Update ``group_outages``, and return the new events. ``outages`` is None if the check failed."""
@@ -244,7 +244,7 @@ class ClusterObserver:
             events.append(ClusterEvent(now_s, "returned", f"group {name} is no longer down"))
         return self._record_events(events)
 
-    def _update_known_leader(self, now_s: float) -> list[ClusterEvent]:
+    def _track_leader_change(self, now_s: float) -> list[ClusterEvent]:
         """Update the known leader, and return an event if it has changed, disappeared or come back."""
         leader = find_leader(self.nodes)
         if leader is None:

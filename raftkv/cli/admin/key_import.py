@@ -12,7 +12,7 @@ import click
 
 from raftkv import Client, Put, RaftkvError
 from raftkv.base.text import format_count
-from raftkv.base.text_files import decode_text
+from raftkv.base.text_files import decode_using_bom
 from raftkv.cli.options import pass_client
 from raftkv.cli.output import CliError, escape_bytes, print_result, translate_client_errors
 from raftkv.cli.progress import show_progress_bar
@@ -75,7 +75,7 @@ def _parse_export(data: bytes) -> list[ExportEntry]:
 
 def _decode_export_text(data: bytes) -> str:
     try:
-        text = decode_text(data)
+        text = decode_using_bom(data)
     except UnicodeDecodeError:
         text = None
     # JSON never contains a NUL, so a NUL indicates a binary file.
@@ -117,7 +117,7 @@ def _reject_duplicate_keys(entries: Sequence[ExportEntry]) -> None:
 
 
 def _parse_consul_entry(fields: Any) -> ExportEntry:
-    key = _get_field_as_utf8(fields, "key")
+    key = _require_string_field(fields, "key")
     # Many plain words are also valid base64, so only the "flags" field distinguishes a Consul export from an
     # array with plain-text values.
     if "flags" not in fields:
@@ -125,14 +125,16 @@ def _parse_consul_entry(fields: Any) -> ExportEntry:
             "an array must be from consul kv export, whose entries have flags, and values in base64. For "
             'plain text, write one object on each line, without an array: {"key": "color", "value": "blue"}'
         )
-    value = b"" if fields["value"] is None else b64decode(_get_field_as_utf8(fields, "value"), validate=True)
+    value = (
+        b"" if fields["value"] is None else b64decode(_require_string_field(fields, "value"), validate=True)
+    )
     return ExportEntry(key, value, flags=int(fields["flags"]))
 
 
 def _decode_text_or_base64_field(fields: Any, name: str) -> bytes:
     if f"{name}_base64" in fields:
         return b64decode(fields[f"{name}_base64"], validate=True)
-    return _get_field_as_utf8(fields, name)
+    return _require_string_field(fields, name)
 
 
 def _parse_raftkv_entry(fields: Any) -> ExportEntry:
@@ -147,7 +149,7 @@ def _parse_raftkv_entry(fields: Any) -> ExportEntry:
     return ExportEntry(key, value, fields.get("content_type"))
 
 
-def _get_field_as_utf8(fields: Any, name: str) -> bytes:
+def _require_string_field(fields: Any, name: str) -> bytes:
     """Return the string ``fields[name]`` as UTF-8. Raises ``KeyError`` or ``TypeError``."""
     if not isinstance(fields, dict):
         raise TypeError("it must be a JSON object")

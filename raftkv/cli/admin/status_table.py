@@ -13,7 +13,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from raftkv.base.text import format_count, format_rough_age
+from raftkv.base.text import format_age_rounded_down, format_count
 from raftkv.cli.admin.cluster_observer import (
     ClusterEvent,
     ObservedNode,
@@ -214,7 +214,7 @@ def _format_node_row(node: ObservedNode, leader: ObservedNode | None, now_s: flo
 def _format_history_age(archive: object) -> str:
     """Format the UNDO column: how far back the node's archive (its on-disk history of keys) reaches."""
     reach_ms = archive.get("reach_ms") if isinstance(archive, Mapping) else None
-    return format_rough_age(reach_ms) if isinstance(reach_ms, int) else ""
+    return format_age_rounded_down(reach_ms) if isinstance(reach_ms, int) else ""
 
 
 def _format_unreachable_reason(node: ObservedNode, now_s: float) -> str:

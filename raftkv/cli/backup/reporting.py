@@ -66,7 +66,7 @@ def print_warning(text: str) -> None:
     click.secho(f"Warning: {text}", fg="yellow", err=True)
 
 
-def format_group_lines(summary: dict[str, Any]) -> str:
+def format_per_group_summary(summary: dict[str, Any]) -> str:
     """Format one line for each Raft group in the summary of a sharded store's backup."""
     return "\n".join(
         f"  {group['group']}: {format_count(group['shards'], 'shard')} at revision {group['revision']}, "

@@ -142,17 +142,17 @@ class WatchdogHandle:
             self._watchdog_stdin.write(message)
         except BrokenPipeError:
             # The watchdog was killed, or exited after killing the group. Read its stdout before replacing it.
-            self._read_fired_notification()
+            self._update_has_fired()
             self._kill_watchdog()
             self._spawn_watchdog()
             self._watchdog_stdin.write(message)
 
     def has_fired(self) -> bool:
         """Return whether the watchdog has started to stop the group."""
-        self._read_fired_notification()
+        self._update_has_fired()
         return self._has_fired
 
-    def _read_fired_notification(self) -> None:
+    def _update_has_fired(self) -> None:
         """Set ``_has_fired`` if the watchdog has written anything to its stdout."""
         if not self._watchdog_stdout.closed and self._watchdog_stdout.read():
             self._has_fired = True
@@ -288,7 +288,7 @@ class SupervisedCommand:
         self._group = group
         self._grace_s = grace_s
         self._time_limit_s = time_limit_s
-        self._on_stop = stop_taking_jobs
+        self._stop_taking_jobs = stop_taking_jobs
         self._times_out_at_s = time.monotonic() + time_limit_s
 
         # When to interrupt a job that was allowed to finish after SIGTERM. ``inf`` means not scheduled.
@@ -333,7 +333,7 @@ class SupervisedCommand:
         """Wait for the whole group to exit. Return ``exit_code``, or None if ``timeout_s`` elapses first."""
         deadline_s = time.monotonic() + timeout_s
         poll_interval_s = _INITIAL_POLL_S if self.exit_code is None else POLL_S
-        while not self._supervise_once():
+        while not self._poll_and_enforce_deadlines():
             remaining_s = deadline_s - time.monotonic()
             if remaining_s <= 0:
                 return None
@@ -346,7 +346,7 @@ class SupervisedCommand:
         if not self.is_stopping:
             self._signal_and_schedule_kill(signal.SIGTERM, self._grace_s)
 
-    def _supervise_once(self) -> bool:
+    def _poll_and_enforce_deadlines(self) -> bool:
         """Send any signals that are due, and return whether the whole group has exited."""
         if self._has_group_exited:
             return True
@@ -406,15 +406,15 @@ class SupervisedCommand:
             self._handle_stop_signal(signum)
             return
         self._signal_leader_or_group(signum)
-        if signum in (signal.SIGHUP, signal.SIGQUIT) and self._on_stop is not None:
+        if signum in (signal.SIGHUP, signal.SIGQUIT) and self._stop_taking_jobs is not None:
             # These signals would kill this process between jobs, so it must also exit after the current job.
-            self._on_stop()
+            self._stop_taking_jobs()
 
     def _handle_stop_signal(self, signum: int) -> None:
         is_first_request = not self.has_received_stop_signal
         self.has_received_stop_signal = True
-        if is_first_request and self._on_stop is not None:
-            self._on_stop()
+        if is_first_request and self._stop_taking_jobs is not None:
+            self._stop_taking_jobs()
             if signum == signal.SIGTERM:
                 # Give the job the grace period to finish before interrupting it.
                 self._job_grace_ends_at_s = time.monotonic() + self._grace_s
@@ -448,7 +448,7 @@ def supervise_command(
     grace_s: float,
     time_limit_s: float = inf,
     lease: tuple[float, float] | None = None,
-    on_stop: Callable[[], object] | None = None,
+    stop_taking_jobs: Callable[[], object] | None = None,
     stdin: IO[bytes] | None = None,
 ) -> Iterator[SupervisedCommand]:
     """Run ``command`` under supervision for the duration of the ``with`` block.
@@ -463,7 +463,7 @@ def supervise_command(
         time_limit_s: How long the command may run before it is stopped.
         lease: ``(ttl_s, lease_deadline_s)`` of the lease that the command depends on, if any. Report renewals
             with ``SupervisedCommand.set_lease_deadline``.
-        on_stop: For a queue or cron job: called from a signal handler when this process is asked to stop. If
+        stop_taking_jobs: For a queue or cron job: called from a signal handler when this process is asked to stop. If
             given, the first SIGTERM is forwarded only after the grace period, so that the job can finish.
         stdin: The command's input, or None to inherit this process's.
     """
@@ -471,7 +471,7 @@ def supervise_command(
         _buffer_signals() as (handled_signals, buffered_signals),
         spawn_process_group(command, variables, grace_s, lease, stdin) as group,
     ):
-        child = SupervisedCommand(group, grace_s, time_limit_s, on_stop)
+        child = SupervisedCommand(group, grace_s, time_limit_s, stop_taking_jobs)
         try:
             for signum in handled_signals:
                 signal.signal(

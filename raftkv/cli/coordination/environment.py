@@ -13,11 +13,11 @@ from math import inf
 import click
 
 from raftkv import Client, Item, View
-from raftkv.base.text import format_over_limit
+from raftkv.base.text import format_size_over_limit
 from raftkv.cli.client_log import print_to_stderr, show_client_warnings
 from raftkv.cli.coordination.supervision import SupervisionLimits, init_supervisor, supervision_options
 from raftkv.cli.data.changes import is_sync_message
-from raftkv.cli.options import ProgramRunnerCommand, parse_duration_or_infinity, read_options
+from raftkv.cli.options import SubprocessCommand, parse_duration_or_infinity, pass_read_client
 from raftkv.cli.output import CliError
 from raftkv.cli.prefixes import warn_about_wildcard
 from raftkv.client.encoding import to_directory_prefix
@@ -33,7 +33,7 @@ _POINTER_BYTES = 8
 _MAX_DELAY_FACTOR = 10
 
 
-@click.command("exec", cls=ProgramRunnerCommand)
+@click.command("exec", cls=SubprocessCommand)
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option(
     "--prefix",
@@ -53,7 +53,7 @@ _MAX_DELAY_FACTOR = 10
     "it after ten times as long.",
 )
 @supervision_options
-@read_options
+@pass_read_client
 def exec_command(
     *,
     command: tuple[str, ...],
@@ -96,7 +96,7 @@ def exec_command(
                 time_limit_s=supervision.time_limit_s,
             ) as child:
                 while (exit_code := child.wait(POLL_S)) is None:
-                    environment.update()
+                    environment.poll()
                     if environment.variables != variables_at_start and not child.is_stopping:
                         print_to_stderr("The keys have changed: restarting the command")
                         should_restart = True
@@ -138,7 +138,7 @@ class _DebouncedEnvironment:
         self._max_delay_ends_at_s = inf
         self.variables = self._build_variables()
 
-    def update(self) -> None:
+    def poll(self) -> None:
         """Poll the keys, and rebuild ``variables`` once changes settle or the maximum delay passes."""
         for watched_prefix in self._prefixes:
             if watched_prefix.refresh():
@@ -164,7 +164,9 @@ class _DebouncedEnvironment:
             len(name) + len(value) + _DELIMITER_BYTES + _POINTER_BYTES for name, value in values.items()
         )
         if size_bytes > max_bytes:
-            raise CliError(f"the environment variables would be {format_over_limit(size_bytes, max_bytes)}")
+            raise CliError(
+                f"the environment variables would be {format_size_over_limit(size_bytes, max_bytes)}"
+            )
         return {name: os.fsdecode(value) for name, value in values.items()}
 
 

@@ -6,8 +6,8 @@ import click
 
 from raftkv import Client
 from raftkv.base.text import format_count, format_duration, format_exact_duration
-from raftkv.cli.options import parse_duration_for_api, parse_raw_bytes, read_options, write_options
-from raftkv.cli.output import escape_bytes, print_result, print_result_rows
+from raftkv.cli.options import parse_duration_for_api, parse_raw_bytes, pass_read_client, pass_write_client
+from raftkv.cli.output import escape_bytes, print_json_or_table, print_result
 from raftkv.client.encoding import encode_key
 from raftkv.client.results import LeaseInfo
 
@@ -34,7 +34,7 @@ def lease() -> None:
     metavar="KEY",
     help="Only for a sharded store: create the lease in the shard of this key.",
 )
-@write_options
+@pass_write_client
 def grant(ttl: str, requested_id: int | None, key: bytes | None, client: Client, output: str) -> None:
     """Create a lease, and print its id. Without renewal, it expires after TTL (30s, 5m)."""
     result = client.grant(ttl, id=requested_id, key=key)
@@ -43,7 +43,7 @@ def grant(ttl: str, requested_id: int | None, key: bytes | None, client: Client,
 
 @lease.command()
 @lease_argument
-@write_options
+@pass_write_client
 def keepalive(lease_id: int, client: Client, output: str) -> None:
     """Renew LEASE, so that its TTL starts again."""
     result = client.keep_alive(lease_id)
@@ -52,7 +52,7 @@ def keepalive(lease_id: int, client: Client, output: str) -> None:
 
 @lease.command()
 @lease_argument
-@write_options
+@pass_write_client
 def revoke(lease_id: int, client: Client, output: str) -> None:
     """Revoke LEASE, and delete the keys attached to it."""
     result = client.revoke(lease_id)
@@ -63,7 +63,7 @@ def revoke(lease_id: int, client: Client, output: str) -> None:
 
 @lease.command()
 @lease_argument
-@read_options
+@pass_read_client
 def get(lease_id: int, client: Client, output: str) -> None:
     """Show the remaining time of LEASE, and its keys."""
     info = client.lease(lease_id)
@@ -73,12 +73,12 @@ def get(lease_id: int, client: Client, output: str) -> None:
 
 
 @lease.command("list")
-@read_options
+@pass_read_client
 def list_leases(client: Client, output: str) -> None:
     """List all leases."""
     leases = client.leases()
     rows = [(str(info.lease), _format_ttl(info.ttl_s), _format_remaining_time(info)) for info in leases]
-    print_result_rows(
+    print_json_or_table(
         [info.document for info in leases], output, ("lease", "ttl", "remaining"), rows, empty="no leases"
     )
 

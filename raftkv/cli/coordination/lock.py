@@ -7,15 +7,15 @@ import sys
 import click
 
 from raftkv import Client
-from raftkv.cli.coordination.lock_runner import LockTarget, lock_options, run_under_lock, show_holder
+from raftkv.cli.coordination.lock_runner import LockTarget, lock_options, run_under_lock, show_holder_or_fail
 from raftkv.cli.coordination.supervision import SupervisionLimits
-from raftkv.cli.options import ProgramRunnerCommand, parse_resource_name, write_options
+from raftkv.cli.options import SubprocessCommand, parse_resource_name, pass_write_client
 from raftkv.cli.output import translate_client_errors
-from raftkv.client.recipes.locks import describe_process
+from raftkv.client.recipes.locks import describe_current_process
 from raftkv.state_machine.store.locks import MAX_SEMAPHORE_SIZE
 
 
-@click.command(cls=ProgramRunnerCommand)
+@click.command(cls=SubprocessCommand)
 @click.argument("name", callback=parse_resource_name)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option("--show", is_flag=True, help="Show the holder, and how many are waiting.")
@@ -26,7 +26,7 @@ from raftkv.state_machine.store.locks import MAX_SEMAPHORE_SIZE
     help="Let up to N processes hold the lock together.",
 )
 @lock_options
-@write_options
+@pass_write_client
 def lock(
     *,
     name: str,
@@ -53,12 +53,18 @@ def lock(
     if [bool(command), show].count(True) != 1:
         raise click.UsageError("Give a COMMAND to run, after --, or use --show.")
     if show:
-        # ``write_options`` would report errors as those of a write, but this is only a read.
+        # ``pass_write_client`` would report errors as those of a write, but this is only a read.
         with translate_client_errors(client.endpoints):
-            show_holder(target, client.lock_info(name), title="holder", output=output)
+            show_holder_or_fail(target, client.lock_info(name), title="holder", output=output)
     else:
         sys.exit(
             run_under_lock(
-                client, target, command, supervision, ttl_s=ttl_s, wait_s=wait_s, value=describe_process()
+                client,
+                target,
+                command,
+                supervision,
+                ttl_s=ttl_s,
+                wait_s=wait_s,
+                value=describe_current_process(),
             )
         )

@@ -31,7 +31,7 @@ from raftkv.cli.coordination.supervision import (
     supervision_options,
 )
 from raftkv.cli.options import combine_options, parse_duration_or_infinity, ttl_option
-from raftkv.cli.output import CliError, escape_bytes, print_json, print_rows
+from raftkv.cli.output import CliError, escape_bytes, print_json, print_table
 from raftkv.cli.signals import exit_on_sigterm
 from raftkv.client.encoding import encode_key
 from raftkv.client.results import Holder, LockInfo
@@ -65,13 +65,13 @@ class LockTarget:
         return f"the {self.label} {escape_bytes(encode_key(self.name))}"
 
 
-def show_holder(target: LockTarget, info: LockInfo, title: str, output: str) -> None:
+def show_holder_or_fail(target: LockTarget, info: LockInfo, title: str, output: str) -> None:
     """Show the holder in a column named ``title``. Raises ``CliError`` if there is no holder."""
     if output == "json":
         print_json(info.document)
     elif info.holder is not None:
         row = (*format_holder_cells(info.holder), str(info.waiters))
-        print_rows((title, "fencing token", "lease", "waiting"), [row], styles={title: "green"})
+        print_table((title, "fencing token", "lease", "waiting"), [row], styles={title: "green"})
         if info.holders > 1:
             click.echo(f"There are {info.holders} holders. Only the first is shown.")
     if info.holder is None:
@@ -208,7 +208,7 @@ class _RetryingLockAcquirer:
     def acquire(self, lease: KeptLease) -> Holder:
         """Wait for the lock, with a notice if on a terminal. Raises ``LockLost`` once the lease is lost."""
         # The cluster has granted a lease, so retry transient errors from now on.
-        self._retry_state.should_retry_at_startup = True
+        self._retry_state.retries_transient_errors_at_startup = True
         if self._max_wait_s and sys.stderr.isatty():
             # Try without waiting first, so that the notice appears only if the lock is held.
             with suppress(LockHeld):
@@ -234,5 +234,5 @@ class _RetryingLockAcquirer:
         if isinstance(error, LockLost | NoSuchLease):
             self._retry_state.has_started = True
         with show_client_warnings():
-            backoff_s = self._retry_state.backoff_or_raise(error)
+            backoff_s = self._retry_state.next_delay_or_raise(error)
         time.sleep(backoff_s)

@@ -17,8 +17,8 @@ import click
 from raftkv import Client
 from raftkv.base.text import format_ranges
 from raftkv.cli.client_log import show_client_warnings
-from raftkv.cli.options import limit_option, parse_raw_bytes, read_options
-from raftkv.cli.output import CliError, escape_bytes, print_json, print_result_rows, print_rows
+from raftkv.cli.options import limit_option, parse_raw_bytes, pass_read_client
+from raftkv.cli.output import CliError, escape_bytes, print_json, print_json_or_table, print_table
 from raftkv.cli.signals import stop_quietly_on_interrupt
 from raftkv.client.encoding import encode_bytes_field
 from raftkv.client.recipes.base import build_recipe_prefix
@@ -46,7 +46,7 @@ def validate_partition_set_name(ctx: click.Context, parameter: click.Parameter, 
     "--watch", is_flag=True, help="Print each partition that a worker gains or loses, until Ctrl-C."
 )
 @limit_option
-@read_options
+@pass_read_client
 def partitions(
     *, name: str, key: bytes | None, watch: bool, limit: int | None, client: Client, output: str
 ) -> None:
@@ -69,20 +69,24 @@ def partitions(
     if not table.assigned:
         raise CliError(f"{name!r} has no partitions: no worker has joined yet")
     if key is not None:
-        _show_owner(table, key, output)
+        _show_key_owner(table, key, output)
     else:
-        print_result_rows(
-            _table_to_json(table), output, WORKER_COLUMNS, list(_format_worker_rows(table)), styles=STYLES
+        print_json_or_table(
+            _partition_table_to_json(table),
+            output,
+            WORKER_COLUMNS,
+            list(_format_worker_rows(table)),
+            styles=STYLES,
         )
 
 
-def _show_owner(table: PartitionTable, key: bytes, output: str) -> None:
+def _show_key_owner(table: PartitionTable, key: bytes, output: str) -> None:
     partition = table.partition_of(key)
     owner = table.owner_of(key)
     if output == "json":
         print_json(_partition_to_json(partition, owner))
     elif owner is not None:
-        print_rows(OWNER_COLUMNS, [_format_owner_row(partition, owner)], styles=STYLES)
+        print_table(OWNER_COLUMNS, [_format_owner_row(partition, owner)], styles=STYLES)
     if owner is None:
         raise CliError(f"partition {partition} has no owner")
 
@@ -109,7 +113,7 @@ def _format_worker_rows(table: PartitionTable) -> Iterator[tuple[str, ...]]:
         yield "", "", str(len(unowned)), format_ranges(unowned)
 
 
-def _table_to_json(table: PartitionTable) -> dict[str, Any]:
+def _partition_table_to_json(table: PartitionTable) -> dict[str, Any]:
     owners = table.owners
     return {
         "workers": [
@@ -145,7 +149,7 @@ def _watch_partitions(client: Client, name: str, limit: int | None, output: str)
     ):
         tables = (PartitionTable(name, items) for items in snapshots)
         if output == "json":
-            for document in islice(map(_table_to_json, tables), limit):
+            for document in islice(map(_partition_table_to_json, tables), limit):
                 print_json(document)
         else:
             for line in islice(_iter_owner_change_lines(tables), limit):

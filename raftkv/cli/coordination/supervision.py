@@ -149,7 +149,7 @@ def run_under_lease(
         grace_s=supervision.grace_s,
         time_limit_s=supervision.time_limit_s,
         lease=(ttl_s, lease.valid_until),
-        on_stop=on_stop,
+        stop_taking_jobs=on_stop,
         stdin=stdin,
     )
     with ExitStack() as stack:

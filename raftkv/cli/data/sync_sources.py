@@ -41,7 +41,7 @@ from raftkv.base.setting_types import (
     TEXT_CONTENT_TYPE,
     StoredSetting,
 )
-from raftkv.base.text_files import decode_text
+from raftkv.base.text_files import decode_using_bom
 from raftkv.cli.output import CliError, escape_bytes
 from raftkv.client.encoding import decode_key, encode_value
 
@@ -126,12 +126,12 @@ def _read_directory(
         if target.is_dir():
             yield from _read_directory(target, name + b"/", (*ancestors, target))
         elif target.is_file():
-            yield name, StoredSetting(_normalize_file_value(target.read_bytes()))
+            yield name, StoredSetting(_trim_single_line_text(target.read_bytes()))
         else:
             raise ValueError(f"{escape_bytes(name)} is neither a file nor a directory")
 
 
-def _normalize_file_value(data: bytes) -> bytes:
+def _trim_single_line_text(data: bytes) -> bytes:
     """Strip the byte order mark and trailing newline that editors add to one-line text.
 
     Other data is returned unchanged.
@@ -174,7 +174,7 @@ def _parse_file(path: Path) -> Any:
     suffix = path.suffix.lower()
     if suffix not in (".yaml", ".yml", ".toml", ".json"):
         raise ValueError("a source is a directory, or a file that ends with .yaml, .yml, .toml or .json")
-    text = decode_text(path.read_bytes())
+    text = decode_using_bom(path.read_bytes())
     if suffix == ".toml":
         return tomllib.loads(text, parse_float=_parse_float_literal)
     if suffix == ".json":
@@ -259,7 +259,7 @@ def _encode_setting(value: Any) -> StoredSetting:
             return StoredSetting(value, BYTES_CONTENT_TYPE if _is_utf8(value) else None)
         case str():
             return StoredSetting(
-                encode_value(value), TEXT_CONTENT_TYPE if _is_json_container(value) else None
+                encode_value(value), TEXT_CONTENT_TYPE if _parses_as_json_list_or_object(value) else None
             )
     json_value = _to_json_value(value)
     if not isinstance(json_value, str | list | dict):
@@ -268,7 +268,7 @@ def _encode_setting(value: Any) -> StoredSetting:
     return StoredSetting(encode_value(json_value), LITERAL_CONTENT_TYPE)
 
 
-def _is_json_container(text: str) -> bool:
+def _parses_as_json_list_or_object(text: str) -> bool:
     with suppress(ValueError):
         return isinstance(json.loads(text), list | dict)
     return False

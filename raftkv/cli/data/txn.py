@@ -8,7 +8,7 @@ from typing import Any, BinaryIO
 import click
 
 from raftkv import Client, ResultsNotKept
-from raftkv.cli.options import idempotency_key_option, replicated_option, write_options
+from raftkv.cli.options import idempotency_key_option, pass_write_client, replicated_option
 from raftkv.cli.output import ExitCode, escape_bytes, print_json
 from raftkv.cli.text_input import read_text
 from raftkv.client.encoding import decode_bytes_field
@@ -19,7 +19,7 @@ from raftkv.client.results import Result
 @click.argument("file", type=click.File("rb"))
 @replicated_option
 @idempotency_key_option
-@write_options
+@pass_write_client
 def txn(file: BinaryIO, client: Client, output: str, **options: Any) -> None:
     """Run the transaction in FILE.
 
@@ -46,7 +46,7 @@ def txn(file: BinaryIO, client: Client, output: str, **options: Any) -> None:
 @click.argument("file", type=click.File("rb"))
 @replicated_option
 @idempotency_key_option
-@write_options
+@pass_write_client
 def batch(file: BinaryIO, client: Client, output: str, **options: Any) -> None:
     """Run the independent operations in FILE, in order.
 

@@ -7,8 +7,8 @@ from collections import Counter
 import click
 
 from raftkv import Client
-from raftkv.cli.options import parse_raw_bytes, point_in_time_option, read_options
-from raftkv.cli.output import escape_bytes, print_result_rows
+from raftkv.cli.options import parse_raw_bytes, pass_read_client, point_in_time_option
+from raftkv.cli.output import escape_bytes, print_json_or_table
 from raftkv.cli.prefixes import KeyPrefixCommand, prefix_option
 from raftkv.cli.progress import show_progress_bar
 from raftkv.client.encoding import encode_bytes_field, encode_key
@@ -32,7 +32,7 @@ from raftkv.client.encoding import encode_bytes_field, encode_key
     help="The text that separates the levels of a key.",
 )
 @point_in_time_option("--at", "at", help_text="Count the keys as they were at this moment")
-@read_options
+@pass_read_client
 def show_usage_by_prefix(
     *, prefix: bytes, depth: int, delimiter: bytes, at: str | None, client: Client, output: str
 ) -> None:
@@ -65,4 +65,4 @@ def show_usage_by_prefix(
     }
     rows = [(str(size), str(count), escape_bytes(name) or "(no prefix)") for name, count, size in usage]
     rows.append((str(sizes.total()), str(key_counts.total()), "(total)"))
-    print_result_rows(document, output, ("bytes", "keys", "prefix"), rows, numbers=("bytes", "keys"))
+    print_json_or_table(document, output, ("bytes", "keys", "prefix"), rows, numbers=("bytes", "keys"))

@@ -19,7 +19,7 @@ from raftkv.cli.output import CliError, translate_client_errors
 
 _TIMEOUT_S = 30.0
 _ATTEMPT_TIMEOUT_S = 2.0
-_POLL_S = 1.0
+_POLL_INTERVAL_S = 1.0
 
 # This replaces the standard client options. Those require the token and certificate files, which are mounted
 # from Kubernetes Secrets that don't exist before installation.
@@ -89,7 +89,7 @@ def verify_backup(restore_from: str, restore_at: str, restore_name: str, endpoin
     # Ignore errors from this check, because the Secrets' files don't exist before installation.
     with suppress(click.ClickException, RaftkvError):
         fingerprint = compute_restore_fingerprint(restore_from, restore_at, restore_name)
-        pending_reason = _explain_pending_restore(endpoints, fingerprint)
+        pending_reason = _fetch_restore_pending_reason(endpoints, fingerprint)
         if not pending_reason:
             click.echo("The cluster was already restored from this backup")
             return
@@ -112,15 +112,15 @@ def wait_for_restore(
     """Wait until the restored cluster serves requests."""
     fingerprint = compute_restore_fingerprint(restore_from, restore_at, restore_name)
     last_reason = ""
-    while reason := _explain_pending_restore(endpoints, fingerprint):
+    while reason := _fetch_restore_pending_reason(endpoints, fingerprint):
         if reason != last_reason:
             click.echo(f"Waiting for the restore: {reason}. The members' logs show its progress", err=True)
             last_reason = reason
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_INTERVAL_S)
     click.echo("The restored cluster serves requests")
 
 
-def _explain_pending_restore(endpoints: tuple[str, ...], fingerprint: str) -> str:
+def _fetch_restore_pending_reason(endpoints: tuple[str, ...], fingerprint: str) -> str:
     """Return the reason why the restored cluster isn't serving yet, or "" if it is.
 
     The restored cluster is recognized by its id, which starts with ``fingerprint``, a hash of the restore

@@ -20,7 +20,7 @@ from raftkv.cli.options import (
     ConsistencyChoice,
     endpoints_option,
     output_option,
-    parse_bounded_duration,
+    parse_duration_up_to_one_year,
     timeout_option,
 )
 from raftkv.cli.output import CliError, print_json, translate_client_errors
@@ -75,7 +75,7 @@ def _validate_value_size(ctx: click.Context, parameter: click.Parameter, value: 
 @click.option(
     "--time",
     "time_s",
-    callback=parse_bounded_duration,
+    callback=parse_duration_up_to_one_year,
     default="5s",
     metavar="DURATION",
     help="How long to measure.",

@@ -12,7 +12,7 @@ from raftkv.cli.options import output_option
 from raftkv.cli.output import (
     make_console,
     print_json,
-    print_result_rows,
+    print_json_or_table,
 )
 
 
@@ -37,7 +37,9 @@ def compare(name: str | None, output: str, record: Path | None) -> None:
         raise click.UsageError(f"--record needs a scenario: choose one of {', '.join(SCENARIOS)}")
     if name is None:
         rows = [(scenario.name, scenario.summary) for scenario in SCENARIOS.values()]
-        print_result_rows(dict(rows), output, ("scenario", "what happens"), rows, styles={"scenario": "bold"})
+        print_json_or_table(
+            dict(rows), output, ("scenario", "what happens"), rows, styles={"scenario": "bold"}
+        )
         return
     if name not in SCENARIOS:
         raise click.BadParameter(f"there is no scenario {name!r}: choose one of {', '.join(SCENARIOS)}")

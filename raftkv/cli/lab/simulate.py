@@ -75,7 +75,7 @@ def simulate(
     version always print the same hash. Exits with 1 if a run failed.
     """
     from raftkv.sim.probes import PROBES, find_missed_probes  # noqa: PLC0415 - no other command needs the simulator
-    from raftkv.sim.report import record_story  # noqa: PLC0415
+    from raftkv.sim.report import record_simulation  # noqa: PLC0415
 
     fault_numbers = _parse_fault_numbers(only)
     if fault_numbers is not None and seeds != 1:
@@ -87,7 +87,7 @@ def simulate(
     if history and groups > 1:
         raise click.UsageError("With --history, each seed chooses its groups: leave out --groups.")
     if record is not None:
-        write_trace(record, [record_story(first, fault_numbers, consensus, groups, history)])
+        write_trace(record, [record_simulation(first, fault_numbers, consensus, groups, history)])
     started_at_s = time.perf_counter()
     totals = _simulate_seeds(
         first,
@@ -164,10 +164,10 @@ def _simulate_seeds(
     """
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415
 
-    from raftkv.sim.report import play, play_seeds  # noqa: PLC0415
-    from raftkv.sim.shrink import shrink  # noqa: PLC0415
+    from raftkv.sim.report import simulate_in_parallel, simulate_seed  # noqa: PLC0415
+    from raftkv.sim.shrink import shrink_failing_run  # noqa: PLC0415
 
-    play_seed = partial(play, consensus=consensus, groups=groups, history=history)
+    play_seed = partial(simulate_seed, consensus=consensus, group_count=groups, test_history=history)
     # For the command line that reproduces a failure.
     non_default_options = ""
     if consensus != "raft":
@@ -181,8 +181,10 @@ def _simulate_seeds(
     with Progress(*columns, disable=not is_stdout_terminal(), transient=True) as progress:
         echo = partial(progress.console.print, markup=False, highlight=False, soft_wrap=True)
         task = progress.add_task("simulating", total=seed_count)
-        for report in play_seeds(
-            range(first_seed, first_seed + seed_count), partial(play_seed, only=fault_numbers), process_count
+        for report in simulate_in_parallel(
+            range(first_seed, first_seed + seed_count),
+            partial(play_seed, fault_numbers=fault_numbers),
+            process_count,
         ):
             progress.advance(task)
             totals.add(report)
@@ -190,7 +192,10 @@ def _simulate_seeds(
                 progress.update(task, description=f"simulating, {len(totals.failed_seeds)} failed")
                 if len(totals.failed_seeds) == 1 and fault_numbers is None:
                     _show_shrunk_failure(
-                        shrink(report, play_only=play_seed), len(report.faults), non_default_options, echo
+                        shrink_failing_run(report, run_with_faults=play_seed),
+                        len(report.faults),
+                        non_default_options,
+                        echo,
                     )
             is_shown_failure = report.failure is not None and len(totals.failed_seeds) <= MAX_SHOWN_FAILURES
             if is_shown_failure or show_all_traces:

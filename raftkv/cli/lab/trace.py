@@ -14,7 +14,7 @@ import click
 from raftkv.cli.output import make_console, translate_os_errors
 
 if TYPE_CHECKING:
-    from raftkv.sim.world.story import Story
+    from raftkv.sim.world.story import RecordedTrace
 
 record_option = click.option(
     "--record",
@@ -31,27 +31,27 @@ def trace(file: BinaryIO, *, messages: bool) -> None:
 
     FILE is from raftkv simulate --record, raftkv compare --record, or pytest --raftkv-record.
     """
-    from raftkv.sim.explain.diagram import render_story  # noqa: PLC0415
+    from raftkv.sim.explain.diagram import render_sequence_diagram  # noqa: PLC0415
 
     for story in read_trace(file, "FILE"):
         story.steps = [step for step in story.steps if messages or not step.message]
-        click.echo(f"{story.title}\n\n{render_story(story, make_console())}\n")
+        click.echo(f"{story.title}\n\n{render_sequence_diagram(story, make_console())}\n")
 
 
-def read_trace(file: BinaryIO, param_hint: str) -> list[Story]:
+def read_trace(file: BinaryIO, param_hint: str) -> list[RecordedTrace]:
     """Decode the stories in a trace file. ``param_hint`` names the CLI parameter in error messages."""
-    from raftkv.sim.world.story import decode_stories  # noqa: PLC0415
+    from raftkv.sim.world.story import decode_traces  # noqa: PLC0415
 
     try:
-        return decode_stories(file.read())
+        return decode_traces(file.read())
     except ValueError as error:
         raise click.BadParameter(
             f"the file is not a recorded simulation: {error}", param_hint=param_hint
         ) from None
 
 
-def write_trace(path: Path, stories: Iterable[Story]) -> None:
-    from raftkv.sim.world.story import encode_stories  # noqa: PLC0415
+def write_trace(path: Path, stories: Iterable[RecordedTrace]) -> None:
+    from raftkv.sim.world.story import encode_traces  # noqa: PLC0415
 
     with translate_os_errors(f"{path} can't be written"):
-        path.write_text(encode_stories(stories), encoding="utf-8")
+        path.write_text(encode_traces(stories), encoding="utf-8")

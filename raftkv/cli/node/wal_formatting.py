@@ -24,7 +24,7 @@ _NESTED_COMMAND_FIELDS = ("then", "otherwise", "commands")
 _MAX_SHOWN_BYTES = 200
 
 
-class _DecodedBatch(NamedTuple):
+class _DecodedCommandBatch(NamedTuple):
     # ``creator.incarnation.sequence``, or None if the payload is empty or undecodable. The creator is the id
     # of a node's data directory, and the incarnation counts that node's starts.
     batch_id: str | None
@@ -78,16 +78,16 @@ def _decode_membership_lines(data: bytes) -> list[str] | None:
         return None
 
 
-def decode_batch_for_display(data: bytes) -> _DecodedBatch:
+def decode_batch_for_display(data: bytes) -> _DecodedCommandBatch:
     """Decode a log entry's batch of commands. An undecodable payload doesn't raise."""
     if not data:
-        return _DecodedBatch(batch_id=None, commands=[])
+        return _DecodedCommandBatch(batch_id=None, commands=[])
     try:
         batch = decode_batch(data)
     except ValueError:
-        return _DecodedBatch(batch_id=None, commands=None)
+        return _DecodedCommandBatch(batch_id=None, commands=None)
     batch_id = f"{batch.node}.{batch.incarnation}.{batch.seq}"
-    return _DecodedBatch(batch_id, [command_to_json(command) for command in batch.commands])
+    return _DecodedCommandBatch(batch_id, [command_to_json(command) for command in batch.commands])
 
 
 def command_to_json(encoded_command: memoryview) -> dict[str, Any]:
@@ -119,12 +119,12 @@ def _bytes_fields_to_json(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 def format_commands(commands: list[dict[str, Any]]) -> str:
     """Summarize up to ``MAX_SHOWN_COMMANDS`` commands, separated by semicolons. Puts omit their values."""
-    summary = "; ".join(" ".join(_iter_summary_words(command)) for command in commands[:MAX_SHOWN_COMMANDS])
+    summary = "; ".join(" ".join(_iter_command_phrases(command)) for command in commands[:MAX_SHOWN_COMMANDS])
     omitted = len(commands) - MAX_SHOWN_COMMANDS
     return f"{summary}; and {omitted} more" if omitted > 0 else summary
 
 
-def _iter_summary_words(command: Mapping[str, Any]) -> Iterator[str]:
+def _iter_command_phrases(command: Mapping[str, Any]) -> Iterator[str]:
     """Yield the summary of a command from ``command_to_json``, such as "put", "a", "(3 B)", "lease=7"."""
     op = command["op"]
     if op == "unknown":

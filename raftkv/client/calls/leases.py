@@ -26,7 +26,7 @@ from raftkv.client.logs import logger
 from raftkv.client.results import DeleteResult, LeaseInfo
 from raftkv.client.retry_state import RetryState, is_transient
 from raftkv.client.runtime.background import BackgroundService
-from raftkv.client.runtime.interface import Notifier, Runtime, StepDelay, expire_now
+from raftkv.client.runtime.interface import Notifier, Runtime, StepSchedule, expire_now
 from raftkv.client.runtime.suspends import (
     SUSPEND_CHECK_INTERVAL_S,
     Instant,
@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 _RENEWALS_PER_TTL = 3
 # A renewal is retried after this delay if its error was transient.
-_MIN_RETRY_DELAY_S = 0.05
+_TRANSIENT_RETRY_DELAY_S = 0.05
 # After any other error, a renewal is retried less often, because a person has to fix the cause.
 _NON_TRANSIENT_RETRIES_PER_TTL = 10
 _CLUSTER_SWITCH_REASON = "the cluster was restored from a backup or recovered"
@@ -215,7 +215,7 @@ class AsyncKeptLease(BackgroundService):
         self._has_ended = False
         self._tracked_fencing_tokens = frozenset()
 
-        lease_id, sent_at, cluster_id = await self._grant_from_known_cluster(timeout)
+        lease_id, sent_at, cluster_id = await self._grant_and_identify_cluster(timeout)
         self._lease_id = lease_id
         self._granting_cluster_id = cluster_id
 
@@ -229,7 +229,7 @@ class AsyncKeptLease(BackgroundService):
         self._confirmed_renewal_sent_at = sent_at
         self._start_renewals(self._lease_id)
 
-    async def _grant_from_known_cluster(self, timeout: Duration | None) -> tuple[int, Instant, str]:
+    async def _grant_and_identify_cluster(self, timeout: Duration | None) -> tuple[int, Instant, str]:
         """Request a new lease. Return its id, when the request was sent, and the granting cluster's id."""
         cluster_tracker = self._client._cluster_tracker
         while True:
@@ -317,7 +317,7 @@ class AsyncKeptLease(BackgroundService):
         task.add_done_callback(clean_up)
         mark_lost_if_switched()
 
-    def _next_renewal_delay(self, delay_s: float | None = None) -> StepDelay:
+    def _next_renewal_delay(self, delay_s: float | None = None) -> StepSchedule:
         """Return the delay before the next renewal: ``delay_s`` if given, otherwise the regular interval.
 
         The delay never extends past ``valid_until``.
@@ -335,11 +335,11 @@ class AsyncKeptLease(BackgroundService):
         # for another Raft group. Each group and range of TTLs therefore gets its own pool.
         group = self._client._get_lease_group(self.id)
         ttl_bucket = int(self.ttl_s).bit_length()  # 4-7 s, 8-15 s, and so on
-        return StepDelay(
+        return StepSchedule(
             delay_s=max(0.0, min(delay_s, remaining_s)), max_delay_s=remaining_s, pool_key=(group, ttl_bucket)
         )
 
-    async def _attempt_renewal(self, lease_id: int, retry_state: RetryState) -> StepDelay | None:
+    async def _attempt_renewal(self, lease_id: int, retry_state: RetryState) -> StepSchedule | None:
         """Attempt a renewal, and return the delay before the next one, or None if the lease is lost."""
         loss_reason: str | None
         loss_reason = _CLUSTER_SWITCH_REASON if self._has_switched_cluster else self._get_abandon_reason()
@@ -388,15 +388,17 @@ class AsyncKeptLease(BackgroundService):
             return "its entry was removed by a forced release or resignation"
         return None
 
-    def _handle_renewal_error(self, error: RaftkvError, retry_state: RetryState) -> StepDelay:
+    def _handle_renewal_error(self, error: RaftkvError, retry_state: RetryState) -> StepSchedule:
         """Record the error unless it is transient, and return the delay before the retry."""
         if is_transient(error):
             self._last_non_transient_error = None
-            return self._next_renewal_delay(_MIN_RETRY_DELAY_S)
+            return self._next_renewal_delay(_TRANSIENT_RETRY_DELAY_S)
 
         self._last_non_transient_error = error
         retry_state.record_failure(error)
-        return self._next_renewal_delay(max(_MIN_RETRY_DELAY_S, self.ttl_s / _NON_TRANSIENT_RETRIES_PER_TTL))
+        return self._next_renewal_delay(
+            max(_TRANSIENT_RETRY_DELAY_S, self.ttl_s / _NON_TRANSIENT_RETRIES_PER_TTL)
+        )
 
     async def _send_keepalive(self, lease_id: int) -> LeaseInfo:
         """Send a keepalive. It times out at ``renewed_until``, or after a TTL with ``survives_outages``."""

@@ -93,7 +93,9 @@ class AsyncNodes(ApiNamespace):
         with suppress(RaftkvError, ValueError, KeyError, TypeError):
             request = Request("GET", "/v1/cluster", accepts_timeout=False)
             members = (await self._executor.call_json(request, timeout))["members"]
-            pool.set_discovered([parse_endpoint(member["url"]) for member in members if member["url"]])
+            pool.set_discovered_endpoints(
+                [parse_endpoint(member["url"]) for member in members if member["url"]]
+            )
         return pool.all
 
     async def activity(self, *, timeout: Duration | None = None) -> Document:
@@ -115,7 +117,9 @@ class AsyncNodes(ApiNamespace):
         # A probe needs a fresh connection. A request that is marked as unsafe to repeat always gets one.
         request = Request("GET", path, repeatable=False)
         try:
-            response = await self._executor.sender.send_once(request, parse_endpoint(endpoint), timeout_s)
+            response = await self._executor.sender.send_http_request(
+                request, parse_endpoint(endpoint), timeout_s
+            )
         except (RequestNotSent, NoResponse) as failure:
             has_tls_failed = isinstance(failure, TlsHandshakeFailed)
             return Probe(endpoint, report=None, reason=str(failure), has_tls_failed=has_tls_failed)

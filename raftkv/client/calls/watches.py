@@ -65,7 +65,7 @@ class AsyncWatch:
         self._open_stream = partial(
             stream_events, executor, description, "/v1/watch", query, start=start_query, **options
         )
-        self._batches_from_stream = self._decode_batches(self._open_stream())
+        self._batches_from_stream = self._receive_batches(self._open_stream())
 
         self._prefetched_batch: tuple[Event, ...] | None = None
 
@@ -79,7 +79,7 @@ class AsyncWatch:
         self._events = self._iter_events()
 
         # Like ``_batches``, but calls ``_mark_delivered`` itself.
-        self._batches_marking_delivery = self._iter_and_mark_delivered(self._batches)
+        self._auto_marked_batches = self._iter_and_mark_delivered(self._batches)
 
         # Keeps waiting for the next change after ``poll`` times out, so that the change isn't lost. Its
         # result is None if the stream has ended.
@@ -103,10 +103,10 @@ class AsyncWatch:
         """Open the stream, and wait for the first batch, which shows that a node has accepted the watch."""
         if timeout is not None:
             # Generators are lazy, so the stream that this replaces hasn't connected yet.
-            self._batches_from_stream = self._decode_batches(self._open_stream(timeout=timeout))
+            self._batches_from_stream = self._receive_batches(self._open_stream(timeout=timeout))
         self._prefetched_batch = await anext(self._batches_from_stream)
 
-    async def _decode_batches(
+    async def _receive_batches(
         self, raw_batches: AsyncGenerator[EventGroup]
     ) -> AsyncGenerator[tuple[Event, ...]]:
         """Parse and yield each raw batch, after advancing ``revision`` past all earlier batches."""
@@ -221,7 +221,7 @@ class AsyncWatch:
             An endless iterator that yields a tuple of changes for each revision. An empty tuple reports that
             the watch has reached its ``revision``. The first one arrives immediately.
         """
-        return self._iterate_until_stopped(self._batches_marking_delivery.__anext__)
+        return self._iterate_until_stopped(self._auto_marked_batches.__anext__)
 
     async def aclose(self) -> None:
         """End the watch, and close its connection."""
@@ -239,7 +239,7 @@ class AsyncWatch:
 
     async def _close_stream(self) -> None:
         for generator in (
-            self._batches_marking_delivery,
+            self._auto_marked_batches,
             self._events,
             self._batches,
             self._batches_from_stream,

@@ -12,11 +12,11 @@ from raftkv.client.http.transport import BadEndpoint
 ALLOWLIST_VARIABLE = "RAFTKV_TEST_ENDPOINTS"
 
 # The comma-separated allowlist. Outside of tests it is None, which allows all endpoints.
-current = os.environ.get(ALLOWLIST_VARIABLE)
+allowlist = os.environ.get(ALLOWLIST_VARIABLE)
 
 
 def is_allowed(endpoint: str) -> bool:
-    return current is None or endpoint in current.split(",")
+    return allowlist is None or endpoint in allowlist.split(",")
 
 
 def check_allowed(endpoint: str) -> None:

@@ -93,7 +93,7 @@ class EndpointPool:
     def record_failure(self, endpoint: str, error: RequestNotSent | NoResponse) -> None:
         self._failures[endpoint] = _EndpointFailure(str(error), type(error))
 
-    def is_confirmed_node(self, endpoint: str) -> bool:
+    def is_responding_node(self, endpoint: str) -> bool:
         """Return whether a raftkv node responded to the last request to ``endpoint``."""
         return endpoint in self._ever_responded and endpoint not in self._failures
 
@@ -105,9 +105,9 @@ class EndpointPool:
     def fail_over_from(self, endpoint: str) -> None:
         """Advance ``current`` past ``endpoint``, unless another task has already done so."""
         if self.current == endpoint:
-            self.current = self.next_after(endpoint)
+            self.current = self.next_endpoint_after(endpoint)
 
-    def next_after(self, endpoint: str) -> str:
+    def next_endpoint_after(self, endpoint: str) -> str:
         endpoints = self.all
         if endpoint not in endpoints:
             return endpoints[0]
@@ -149,7 +149,7 @@ class EndpointPool:
             return f"{tls_errors}. No answer from {other_errors}" if other_errors else tls_errors
         return f"no node answered: {other_errors}. Check the endpoints, and whether the cluster is running"
 
-    def set_discovered(self, members: Iterable[str]) -> None:
+    def set_discovered_endpoints(self, members: Iterable[str]) -> None:
         """Replace the discovered endpoints with ``members``, the URLs of the current members.
 
         Configured endpoints are always retained, because a node may not be reachable at its advertised URL.

@@ -25,7 +25,7 @@ from raftkv.client.http.admission import AdaptiveLimiterRegistry
 from raftkv.client.http.attempts import RequestAttempt, SendAttempt
 from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.endpoints import EndpointPool
-from raftkv.client.http.failures import is_unavailable
+from raftkv.client.http.failures import is_cluster_unavailable_error
 from raftkv.client.http.retries import RetryingCall, parse_positive_timeout_s, send_with_retries
 from raftkv.client.http.sender import RequestSender
 from raftkv.client.http.tls import TlsSettings
@@ -93,9 +93,9 @@ class RequestExecutor:
         self.limits = self.sender.limits
         self.websockets = self.sender.websockets
         self._admission_limiters = AdaptiveLimiterRegistry(
-            runtime, self.discovery.get_group_name, websocket=websocket
+            runtime, self.discovery.group_name_for, websocket=websocket
         )
-        self._key_generator = _create_key_generator() if idempotent else None
+        self._idempotency_key_generator = _create_idempotency_key_generator() if idempotent else None
 
     def reopen(self) -> None:
         self.sender.reopen()
@@ -104,8 +104,8 @@ class RequestExecutor:
         await self.sender.close()
 
     @property
-    def cluster_tracker(self) -> ClusterIdTracker:
-        return self.sender.cluster_tracker
+    def cluster_id_tracker(self) -> ClusterIdTracker:
+        return self.sender.cluster_id_tracker
 
     @property
     def credentials(self) -> Credentials:
@@ -114,7 +114,7 @@ class RequestExecutor:
     @property
     def generates_idempotency_keys(self) -> bool:
         """Whether the client generates idempotency keys for writes."""
-        return self._key_generator is not None
+        return self._idempotency_key_generator is not None
 
     def new_retry_state(self, description: str) -> RetryState:
         """Create the retry state for a long-running operation, named ``description`` in log messages."""
@@ -132,25 +132,27 @@ class RequestExecutor:
         ticket = object()
         try:
             if limiter.try_acquire(ticket):
-                return await self._send(request, timeout_s)
+                return await self._send_admitted_request(request, timeout_s)
             # The call has to queue. Only such calls adjust the limit, by reporting their latency.
             request, timeout_s = await limiter.acquire(ticket, request, timeout_s)
             admitted_at_s = self.runtime.time()
             try:
-                response = await self._send(request, timeout_s)
+                response = await self._send_admitted_request(request, timeout_s)
             except RaftkvError as error:
                 # An infinite latency stands for no response.
-                limiter.adjust_limit(inf if is_unavailable(error) else self.runtime.time() - admitted_at_s)
+                limiter.adjust_limit(
+                    inf if is_cluster_unavailable_error(error) else self.runtime.time() - admitted_at_s
+                )
                 raise
             limiter.adjust_limit(self.runtime.time() - admitted_at_s)
             return response
         finally:
             limiter.release(ticket)
 
-    def _send(self, request: Request, timeout_s: float) -> Awaitable[BufferedResponse]:
+    def _send_admitted_request(self, request: Request, timeout_s: float) -> Awaitable[BufferedResponse]:
         if request.accepts_idempotency_key and request.idempotency_key is None:
-            if self._key_generator is not None:
-                return self._send_with_idempotency_key(request, timeout_s, self._key_generator)
+            if self._idempotency_key_generator is not None:
+                return self._send_with_idempotency_key(request, timeout_s, self._idempotency_key_generator)
             # Without an idempotency key, sending the write twice could apply it twice.
             request = request._replace(repeatable=False)
         # The resend window (see ``retries``) is infinite, because only a generated idempotency key limits it.
@@ -245,7 +247,7 @@ class RequestExecutor:
         )
 
 
-def _create_key_generator() -> IdempotencyKeyGenerator:
+def _create_idempotency_key_generator() -> IdempotencyKeyGenerator:
     from raftkv.client.http.idempotency import IdempotencyKeyGenerator  # noqa: PLC0415 - the command line doesn't need it
 
     return IdempotencyKeyGenerator()

@@ -51,7 +51,7 @@ _RANK_THIS_CLUSTER = 2
 class CallErrorTracker:
     """The errors collected from the attempts of one call.
 
-    Pass each error to ``record_outcome_or_raise_if_applied``, and then to ``record_or_raise_if_final`` unless
+    Pass each error to ``record_outcome_or_raise_if_applied``, and then to ``record_failure_or_raise`` unless
     the same node is retried immediately.
     """
 
@@ -87,7 +87,7 @@ class CallErrorTracker:
             self._unknown_outcome_error = error
         return error
 
-    def record_or_raise_if_final(
+    def record_failure_or_raise(
         self, endpoint: str, error: RaftkvError, endpoints: EndpointPool, inflight_count: int
     ) -> None:
         """Record an error from ``endpoint``, or raise the call's final error if no retry can succeed."""
@@ -95,15 +95,17 @@ class CallErrorTracker:
             # Another server, such as a proxy, responded. Whatever the status, only this endpoint has failed.
             if error.status < 500 and error.status not in _RETRYABLE_STATUSES:
                 self._non_node_statuses[endpoint] = error.status
-        elif is_from_other_cluster(error):
+        elif is_wrong_cluster_error(error):
             # Keep trying until every endpoint has turned out to belong to another cluster.
             self._wrong_cluster_endpoints.add(endpoint)
             if self._wrong_cluster_endpoints.issuperset(endpoints.all):
-                if self.may_be_applied(inflight_count):
+                if self.write_may_have_been_applied(inflight_count):
                     error.outcome = Outcome.UNKNOWN
                 raise self._unknown_outcome_error or error
-        elif _is_same_on_every_node(error):
-            if self.may_be_applied(inflight_count) and not _proves_no_attempt_succeeded(error, self._request):
+        elif _is_cluster_wide_error(error):
+            if self.write_may_have_been_applied(inflight_count) and not _proves_no_attempt_succeeded(
+                error, self._request
+            ):
                 error.outcome = Outcome.UNKNOWN
             raise error
 
@@ -124,7 +126,7 @@ class CallErrorTracker:
             return
         self._failure_summary = endpoints.failure_summary
 
-    def may_be_applied(self, inflight_count: int) -> bool:
+    def write_may_have_been_applied(self, inflight_count: int) -> bool:
         """Return whether a failed or still running attempt may have applied the write."""
         return self._unknown_outcome_error is not None or (self._is_write and inflight_count > 0)
 
@@ -159,17 +161,17 @@ class CallErrorTracker:
         return unknown_outcome_error or response_error or Unreachable(self._failure_summary)
 
 
-def is_from_other_cluster(error: RaftkvError) -> bool:
+def is_wrong_cluster_error(error: RaftkvError) -> bool:
     return error.status == WRONG_CLUSTER_STATUS and not isinstance(error, InvalidResponse | Unreachable)
 
 
-def is_unavailable(error: RaftkvError) -> bool:
+def is_cluster_unavailable_error(error: RaftkvError) -> bool:
     """Return whether the error means that the cluster was unavailable for the request."""
     # ``InvalidResponse.code`` is also the default for responses without a code, like a failed health check.
     return isinstance(error, _UNAVAILABLE_ERRORS) or error.code == InvalidResponse.code
 
 
-def _is_same_on_every_node(error: RaftkvError) -> bool:
+def _is_cluster_wide_error(error: RaftkvError) -> bool:
     """Return whether other nodes are expected to respond with this error too, so failover is skipped."""
     if isinstance(error, Unreachable):
         return False

@@ -17,7 +17,7 @@ from raftkv.client.forks import CLONE_SUSPECTED_AFTER_S, register_fork_listener
 from raftkv.client.native import create_native_lock
 from raftkv.errors import IdempotencyKeyReleased
 from raftkv.state_machine.commands.commands import MAX_SEQ_WINDOW
-from raftkv.state_machine.idempotency.numbered_keys import MAX_RETRY_MS, MAX_SEQ, format_numbered_key
+from raftkv.state_machine.idempotency.numbered_keys import MAX_RETRY_MS, MAX_SEQ, format_sequenced_key
 
 MAX_RETRY_S = MAX_RETRY_MS / 1000
 """How long after its first attempt a write with a numbered key may be retried."""
@@ -32,13 +32,13 @@ _MAX_SHORT_GAP = 1 << 26
 
 # The minimum interval between id changes due to suspected cloning. Slow writes raise the same suspicion, and
 # would otherwise fill the nodes' table of client ids.
-_MIN_ID_RESET_INTERVAL_S = 60.0
+_MIN_CLONE_RESET_INTERVAL_S = 60.0
 
 # Setting ``_last_used_at_s`` to this forces a new client id, because the old one counts as idle for too long.
 _INFINITELY_LONG_AGO = -inf
 
 
-def _random_sequence_gap() -> int:
+def _generate_sequence_gap() -> int:
     return secrets.randbits(_LONG_GAP_BITS)
 
 
@@ -47,7 +47,7 @@ def _wall_clock_s() -> float:
     return time.time()
 
 
-def _random_client_id() -> str:
+def _generate_client_id() -> str:
     return secrets.token_hex(16)
 
 
@@ -65,20 +65,20 @@ class IdempotencyKeyGenerator:
 
     def __init__(
         self,
-        draw_id: Callable[[], str] = _random_client_id,
-        draw_gap: Callable[[], int] = _random_sequence_gap,
-        now_s: Callable[[], float] = _wall_clock_s,
+        generate_id: Callable[[], str] = _generate_client_id,
+        generate_gap: Callable[[], int] = _generate_sequence_gap,
+        clock: Callable[[], float] = _wall_clock_s,
     ) -> None:
-        """``draw_id`` returns 32 random hexadecimal digits, and ``draw_gap`` how many numbers to skip."""
+        """``generate_id`` returns 32 random hexadecimal digits, and ``generate_gap`` how many numbers to skip."""
         self.max_retry_s = MAX_RETRY_S
-        self._draw_id = draw_id
-        self._draw_gap = draw_gap
-        self._now_s = now_s
+        self._generate_id = generate_id
+        self._generate_gap = generate_gap
+        self._clock = clock
         self._client_id = ""
         self._next_number = 1
         # The sequence numbers of writes that may still be retried, as an ordered set in ascending order.
         self._pending_numbers: dict[int, None] = {}
-        self._last_id_reset_at_s = -inf
+        self._last_clone_reset_at_s = -inf
         # The lock is reentrant, because a signal handler may write, too.
         self._lock = create_native_lock()
         # When the client id was last used for a new write. The first write generates an id.
@@ -93,7 +93,7 @@ class IdempotencyKeyGenerator:
     def allocate_key(self) -> AbstractContextManager[str]:
         """Return a context manager that yields the key for one write. Never send the key after the block."""
         with self._lock:
-            now_s = self._now_s()
+            now_s = self._clock()
             # The wall clock may jump backwards.
             idle_s = abs(now_s - self._last_used_at_s)
             self._last_used_at_s = now_s
@@ -101,11 +101,11 @@ class IdempotencyKeyGenerator:
 
             needs_new_id = False
             if not self._pending_numbers:
-                long_gap = self._draw_gap()
+                long_gap = self._generate_gap()
                 self._next_number += long_gap if may_be_cloned else long_gap % _MAX_SHORT_GAP
-            elif may_be_cloned and abs(now_s - self._last_id_reset_at_s) >= _MIN_ID_RESET_INTERVAL_S:
+            elif may_be_cloned and abs(now_s - self._last_clone_reset_at_s) >= _MIN_CLONE_RESET_INTERVAL_S:
                 # Numbers can't be skipped while a write is pending, so only a new id keeps clones apart.
-                self._last_id_reset_at_s = now_s
+                self._last_clone_reset_at_s = now_s
                 needs_new_id = True
             else:
                 # If one write hangs while thousands overtake it, the window outgrows the nodes' limit.
@@ -123,12 +123,12 @@ class IdempotencyKeyGenerator:
             self._next_number += 1
             self._pending_numbers[number] = None
             oldest_pending = next(iter(self._pending_numbers))
-            key = format_numbered_key(client_id, number, oldest_pending)
+            key = format_sequenced_key(client_id, number, oldest_pending)
             return _KeyReservation(key, self, client_id, number)
 
     def _switch_to_new_client_id(self) -> None:
         """Restart the numbering under a new id. Pending writes keep their keys, and are no longer tracked."""
-        self._client_id = self._draw_id()
+        self._client_id = self._generate_id()
         self._next_number = 1
         self._pending_numbers = {}
 

@@ -67,7 +67,7 @@ def classify_request(request: Request) -> RequestKind:
     return "slow" if request.waits_for_members or "min_revision" in params else "ordinary"
 
 
-class FifoSemaphore:
+class FifoSemaphoreState:
     """The state of a fair semaphore: a queue, whose first ``size`` permits are admitted.
 
     ``Permit`` has the operations.
@@ -80,14 +80,14 @@ class FifoSemaphore:
 
 
 class Permit:
-    """A position in a ``FifoSemaphore``'s queue, held for the duration of a ``with`` block.
+    """A position in a ``FifoSemaphoreState``'s queue, held for the duration of a ``with`` block.
 
     Entering the block joins the queue without blocking. Call ``wait`` to block until the permit is admitted.
     """
 
     __slots__ = ("_semaphore", "_wake")
 
-    def __init__(self, semaphore: FifoSemaphore) -> None:
+    def __init__(self, semaphore: FifoSemaphoreState) -> None:
         self._semaphore = semaphore
         # Set only while the holder is blocked in ``wait``.
         self._wake: Callable[[], object] | None = None
@@ -111,7 +111,7 @@ class Permit:
         return self in semaphore.permits[: semaphore.size]
 
     @property
-    def would_be_admitted(self) -> bool:
+    def is_available(self) -> bool:
         """Whether the permit would be admitted immediately if it joined the queue now."""
         return len(self._semaphore.permits) < self._semaphore.size
 
@@ -135,7 +135,7 @@ class LongPollPermit(Permit):
 
     __slots__ = ("_is_short_poll",)
 
-    def choose_long_or_short_poll(self, request: Request) -> Request:
+    def prepare_poll_request(self, request: Request) -> Request:
         """Return the request, converted from a long poll to a short poll if the permit isn't admitted.
 
         The choice is recorded for ``pause_after_short_poll``, so call this method first.
@@ -162,7 +162,7 @@ class ConcurrencyLimits:
     def __init__(self, runtime: Runtime, get_group_name: Callable[[Request], str]) -> None:
         self._runtime = runtime
         self._get_group_name = get_group_name
-        self._semaphores: dict[Hashable, FifoSemaphore] = {}
+        self._semaphores: dict[Hashable, FifoSemaphoreState] = {}
         register_fork_listener(self)
 
     def after_fork(self) -> None:
@@ -183,9 +183,9 @@ class ConcurrencyLimits:
     def new_poll_permit(self) -> LongPollPermit:
         return LongPollPermit(self._get_semaphore("polls", MAX_LONG_POLLS))
 
-    def _get_semaphore(self, key: Hashable, size: int) -> FifoSemaphore:
+    def _get_semaphore(self, key: Hashable, size: int) -> FifoSemaphoreState:
         semaphore = self._semaphores.get(key)
         if semaphore is None:
             # Another thread may be creating the same semaphore.
-            semaphore = self._semaphores.setdefault(key, FifoSemaphore(self._runtime, size))
+            semaphore = self._semaphores.setdefault(key, FifoSemaphoreState(self._runtime, size))
         return semaphore

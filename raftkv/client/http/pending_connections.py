@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
-from raftkv.client.http.limits import FifoSemaphore, Permit
+from raftkv.client.http.limits import FifoSemaphoreState, Permit
 from raftkv.client.runtime.interface import Runtime, Task, wait_for_task
 
 T = TypeVar("T")
@@ -32,7 +32,7 @@ HAPPY_EYEBALLS_DELAY_S = 0.25
 _CLOSED_MESSAGE = "the client is closed"
 
 
-class PendingConnections(Generic[T]):
+class ConnectionAttemptPool(Generic[T]):
     """The connection attempts to one endpoint, each running in its own task. Thread-safe."""
 
     def __init__(
@@ -42,7 +42,7 @@ class PendingConnections(Generic[T]):
         self._runtime = runtime
         self._is_usable = is_usable
         self._close_connection = close_connection
-        self._semaphore = FifoSemaphore(runtime, MAX_CONCURRENT_CONNECTS)
+        self._semaphore = FifoSemaphoreState(runtime, MAX_CONCURRENT_CONNECTS)
         self._running_attempts: set[Task[T]] = set()
         self._abandoned_attempts: deque[Task[T]] = deque()
         self._is_closed = False

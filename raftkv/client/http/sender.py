@@ -16,7 +16,7 @@ from raftkv.client.errors import (
     UNKNOWN_OUTCOME_MESSAGE,
     StaleConnection,
     Unreachable,
-    make_non_node_response_error,
+    make_invalid_response_error,
 )
 from raftkv.client.http import allowed_endpoints
 from raftkv.client.http.attempts import RequestAttempt
@@ -81,10 +81,10 @@ class RequestSender:
         self.runtime = runtime
         self.endpoints = endpoints
         self.credentials = credentials
-        self.cluster_tracker = ClusterIdTracker()
+        self.cluster_id_tracker = ClusterIdTracker()
         self.availability = AvailabilityTracker()
-        self.discovery = EndpointDiscovery(runtime, endpoints, self.send_once, enabled=discover)
-        self.limits = ConcurrencyLimits(runtime, self.discovery.get_group_name)
+        self.discovery = EndpointDiscovery(runtime, endpoints, self.send_http_request, enabled=discover)
+        self.limits = ConcurrencyLimits(runtime, self.discovery.group_name_for)
         get_tls_context = TlsContextLoader(tls).get_context
         self.websockets = WebSocketDispatcher(runtime, transport, get_tls_context, enabled=websocket)
         self._session = HttpSession(
@@ -96,7 +96,7 @@ class RequestSender:
 
         The cluster id is reset, because the calls may reach a new cluster, as in a test suite's next test.
         """
-        self.cluster_tracker = ClusterIdTracker()
+        self.cluster_id_tracker = ClusterIdTracker()
         self.discovery.reopen()
         self._session.reopen()
         self.websockets.reopen()
@@ -114,16 +114,16 @@ class RequestSender:
         """
         request = attempt.request
         endpoint = attempt.endpoint
-        expected_cluster_id = self.cluster_tracker.id
+        expected_cluster_id = self.cluster_id_tracker.id
         if not request.repeatable:
             probe_error = await self._probe_endpoint_if_unconfirmed(attempt)
             if probe_error:
                 return probe_error
         started_at_s = self.runtime.time()
-        # This callback runs inside ``send_once``, and may raise ``_SwitchedToWebSocket``.
+        # This callback runs inside ``send_http_request``, and may raise ``_SwitchedToWebSocket``.
         attempt.after_permit_wait = partial(self._divert_to_websocket_if_ready, request, endpoint)
         try:
-            response = await self.send_once(request, endpoint, attempt.timeout_s, attempt)
+            response = await self.send_http_request(request, endpoint, attempt.timeout_s, attempt)
         except _SwitchedToWebSocket as switched:
             with closing(switched.call):
                 return await self.finish_websocket_attempt(switched.call, started_at_s, attempt)
@@ -132,7 +132,9 @@ class RequestSender:
         # If the request carried no cluster id, the node couldn't check it, so the client does. The first id
         # that the client sees is pinned, and all later ones must match it.
         must_verify = not expected_cluster_id and response.status < 500
-        if must_verify and not self.cluster_tracker.pin_or_verify(response.headers.get(_CLUSTER_HEADER, "")):
+        if must_verify and not self.cluster_id_tracker.pin_or_verify(
+            response.headers.get(_CLUSTER_HEADER, "")
+        ):
             return _make_wrong_cluster_error(request, endpoint)
         if not self.record_response_and_check_success(request, response):
             return parse_error_response(response)
@@ -146,7 +148,7 @@ class RequestSender:
         if not self.websockets.should_try_websocket(request):
             return
         # No timeout parameters are passed, because the request already contains them.
-        call = self.websockets.try_send(request, (), endpoint, self.credentials, self.cluster_tracker.id)
+        call = self.websockets.try_send(request, (), endpoint, self.credentials, self.cluster_id_tracker.id)
         if call is not None:
             raise _SwitchedToWebSocket(call)
 
@@ -210,10 +212,10 @@ class RequestSender:
         """
         endpoint = attempt.endpoint
         started_at_s = self.runtime.time()
-        if len(self.endpoints) == 1 or self.endpoints.is_confirmed_node(endpoint):
+        if len(self.endpoints) == 1 or self.endpoints.is_responding_node(endpoint):
             return None
         try:
-            await self.send_once(_PROBE_REQUEST, endpoint, attempt.connect_timeout_s)
+            await self.send_http_request(_PROBE_REQUEST, endpoint, attempt.connect_timeout_s)
         except (RequestNotSent, NoResponse) as failure:
             error = _to_client_error(failure, _PROBE_REQUEST, endpoint)
             error.outcome = Outcome.NOT_APPLIED
@@ -221,7 +223,7 @@ class RequestSender:
         attempt.timeout_s -= self.runtime.time() - started_at_s
         return None
 
-    async def send_once(
+    async def send_http_request(
         self, request: Request, endpoint: str, timeout_s: float, attempt: RequestAttempt | None = None
     ) -> BufferedResponse:
         """Send a request once over REST, and return the node's response, whatever its status.
@@ -241,14 +243,14 @@ class RequestSender:
     def _prepare_request(self, request: Request, endpoint: str) -> Request:
         """Check that the endpoint is allowed, and return the request with the client's headers added."""
         # An allowlist exists only in tests, to keep them away from real clusters.
-        if allowed_endpoints.current is not None:
+        if allowed_endpoints.allowlist is not None:
             allowed_endpoints.check_allowed(endpoint)
         # Ask the node to pack its response headers into one, which ``unpack_headers`` expands.
         headers = {**self.credentials.get_headers(), **request.headers, PREFER_HEADER: PACKED_PREFERENCE}
         if request.idempotency_key is not None:
             headers[IDEMPOTENCY_KEY_HEADER] = request.idempotency_key
-        if self.cluster_tracker.id:
-            headers[CLUSTER_HEADER] = self.cluster_tracker.id
+        if self.cluster_id_tracker.id:
+            headers[CLUSTER_HEADER] = self.cluster_id_tracker.id
         if self.endpoints.is_non_raftkv_server(endpoint):
             # Behind a TCP load balancer, only a new connection can reach another server.
             headers["Connection"] = "close"
@@ -264,7 +266,7 @@ class RequestSender:
         The caller must close the response. The headers must arrive within ``headers_timeout_s``, and each
         chunk of the body within ``stall_s``. Both this method and reading the body may raise ``RaftkvError``.
         """
-        expected_cluster_id = self.cluster_tracker.id
+        expected_cluster_id = self.cluster_id_tracker.id
         try:
             response = await self._session.open_stream(
                 self._prepare_request(request, endpoint),
@@ -286,7 +288,7 @@ class RequestSender:
                 raise parse_error_response(
                     BufferedResponse(endpoint, response.status, response.headers, await response.read())
                 )
-        if self.cluster_tracker.pin_or_verify(response.headers.get(_CLUSTER_HEADER, "")):
+        if self.cluster_id_tracker.pin_or_verify(response.headers.get(_CLUSTER_HEADER, "")):
             self.discovery.on_members_checksum(endpoint, response.headers.get(_MEMBERS_HEADER))
         elif not expected_cluster_id:
             # The request carried no cluster id, so the node couldn't reject it.
@@ -313,7 +315,7 @@ def _make_wrong_cluster_error(request: Request, endpoint: str) -> WrongCluster:
 def _to_client_error(failure: RequestNotSent | NoResponse, request: Request, endpoint: str) -> RaftkvError:
     """Convert a transport failure, in which no node responded, to the error that the client reports."""
     if isinstance(failure, NonNodeResponseError):
-        return make_non_node_response_error(endpoint, failure.status)
+        return make_invalid_response_error(endpoint, failure.status)
     error_type = StaleConnection if isinstance(failure, IdleConnectionClosed) else Unreachable
     if isinstance(failure, RequestNotSent) or request.method == "GET":
         return error_type(f"{endpoint}: {failure}")

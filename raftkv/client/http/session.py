@@ -14,7 +14,7 @@ from math import inf
 from typing import TypeVar
 
 from raftkv.base.cluster_id import CLUSTER_HEADER
-from raftkv.base.named_paths import is_proxy_safe, move_names_to_query
+from raftkv.base.named_paths import is_proxy_safe, to_named_path
 from raftkv.base.packed_headers import PACKED_HEADER
 from raftkv.client.http.attempts import RequestAttempt
 from raftkv.client.http.credentials import AUTHORIZATION_HEADER
@@ -173,7 +173,7 @@ class HttpSession:
         )
         if not is_proxy_safe(request.path):
             # A proxy might rewrite a key or name in this path, so send it as a query parameter instead.
-            request = request._replace(path=move_names_to_query(request.path))
+            request = request._replace(path=to_named_path(request.path))
         if path_prefix:
             request = request._replace(path=path_prefix + request.path)
         self._check_open()
@@ -207,7 +207,7 @@ class HttpSession:
                         and _CLUSTER_HEADER not in response.headers
                     )
                     if needs_body_check:
-                        response = await _require_node_response(response)
+                        response = await _ensure_response_is_from_node(response)
                     return await handle_response(response)
         except ConnectionClosed as error:
             if progress.is_reused:
@@ -272,7 +272,7 @@ class HttpSession:
             yield chunk
 
 
-async def _require_node_response(response: StreamingResponse) -> StreamingResponse:
+async def _ensure_response_is_from_node(response: StreamingResponse) -> StreamingResponse:
     """Check by its body that a response without raftkv headers is from a node, and return the response.
 
     Raises ``NonNodeResponseError`` otherwise. The read is bounded, because another server's body may never

@@ -38,7 +38,7 @@ class ClusterClock:
         self._refreshed_at_s = -inf
         self._has_warned_of_skew = False
 
-    async def refresh_and_read(self, timeout: Duration | None = None) -> float:
+    async def fetch_time(self, timeout: Duration | None = None) -> float:
         """Return the current time, querying a node if ``REFRESH_INTERVAL_S`` has passed.
 
         During an outage, the time is extrapolated from the last response. If there has been no response yet,
@@ -54,7 +54,7 @@ class ClusterClock:
         return self.now()
 
     def now(self) -> float:
-        """Return the current time without a request. Requires an earlier successful ``refresh_and_read``."""
+        """Return the current time without a request. Requires an earlier successful ``fetch_time``."""
         assert self._offset_s is not None
         return self._offset_s + self._monotonic_time_s()
 

@@ -53,7 +53,7 @@ async def campaign_until_stopped(
     """
     with leadership._executor.new_retry_state(str(leadership)) as retry_state:
         # Retry even before the first success, because this process may start before its cluster.
-        retry_state.should_retry_at_startup = True
+        retry_state.retries_transient_errors_at_startup = True
         leadership._campaign_retry_state = retry_state
         try:
             await _run_campaign_loop(runtime, activity, leadership, work, retry_state)
@@ -96,7 +96,7 @@ async def _run_campaign_loop(
                 # The sleep below raises ``ActivityStopped``.
                 delay_s = 0.0
             else:
-                delay_s = max(_MIN_CAMPAIGN_DELAY_S, retry_state.backoff_or_raise(error))
+                delay_s = max(_MIN_CAMPAIGN_DELAY_S, retry_state.next_delay_or_raise(error))
         await activity.sleep(delay_s)
 
 

@@ -32,7 +32,7 @@ from raftkv.base.durations import Duration, to_timeout_s
 from raftkv.client.atomic import AtomicCounter
 from raftkv.client.forks import register_fork_listener
 from raftkv.client.runtime.interface import Notifier, Runtime, Task, Timeout, expire_now
-from raftkv.client.runtime.release_timeout import ReleaseTimeoutPolicy
+from raftkv.client.runtime.release_timeout import ShutdownTimeoutPolicy
 from raftkv.client.runtime.sigterm import stop_on_sigterm
 
 T = TypeVar("T")
@@ -71,7 +71,7 @@ class ClientLifecycle:
 
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime
-        self.is_stopping = False
+        self.is_stopping_main_loops = False
         self._is_stopping_all = False
         # The running activities, each mapped to whether it is a main loop. Other threads may modify this dict
         # and ``stop`` can't take a lock, so always iterate over a copy.
@@ -80,7 +80,7 @@ class ClientLifecycle:
         # For each task, how many activities it has started after a stop.
         self._starts_after_stop = Counter[object]()
         # During shutdown, limits how long cleanup requests, such as lease revocations, may take.
-        self.release_timeout_policy = ReleaseTimeoutPolicy(runtime)
+        self.shutdown_timeout_policy = ShutdownTimeoutPolicy(runtime)
         register_fork_listener(self)
 
     @contextmanager
@@ -98,7 +98,7 @@ class ClientLifecycle:
             self._guard_against_restart_loop()
         grace_s = to_timeout_s(grace)
         activity = StoppableActivity(
-            self.runtime, self.release_timeout_policy, inf if grace_s is None else grace_s
+            self.runtime, self.shutdown_timeout_policy, inf if grace_s is None else grace_s
         )
         sigterm_context = self.stop_on_sigterm() if is_main_loop else nullcontext()
         self._activities[activity] = is_main_loop
@@ -118,7 +118,7 @@ class ClientLifecycle:
         return stop_on_sigterm(self.runtime, self._stop_main_loops)
 
     def _is_stop_requested(self, is_main_loop: bool) -> bool:
-        return self.is_stopping if is_main_loop else self._is_stopping_all
+        return self.is_stopping_main_loops if is_main_loop else self._is_stopping_all
 
     def _guard_against_restart_loop(self) -> None:
         """Count an activity that starts after a stop, and raise if the current task has started too many."""
@@ -130,7 +130,7 @@ class ClientLifecycle:
                 "immediately. Instead of 'while True', use 'while not client.stopping'"
             )
 
-    async def repeat_until_stopped(self, next_item: Callable[[], Awaitable[T]]) -> AsyncGenerator[T]:
+    async def yield_results_until_stopped(self, next_item: Callable[[], Awaitable[T]]) -> AsyncGenerator[T]:
         """Yield the results of ``next_item`` until it raises ``StopAsyncIteration``.
 
         This is for loops that need no cleanup. ``stop`` ends the loop, but SIGTERM doesn't. A loop inside an
@@ -150,12 +150,12 @@ class ClientLifecycle:
                         yield await activity.wait_unless_stopped(next_item)
 
     async def iterate_until_stopped(self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
-        """Yield from ``items`` until ``stop``, like ``repeat_until_stopped``.
+        """Yield from ``items`` until ``stop``, like ``yield_results_until_stopped``.
 
         For the blocking client, this yields all items, because ``sync.iterators`` ends the loop in the
         consuming thread.
         """
-        iterator = items if self.runtime.has_threads else self.repeat_until_stopped(items.__anext__)
+        iterator = items if self.runtime.has_threads else self.yield_results_until_stopped(items.__anext__)
         async with aclosing(items), aclosing(iterator):
             async for item in iterator:
                 yield item
@@ -171,11 +171,11 @@ class ClientLifecycle:
             activity.stop()
 
     def _stop_main_loops(self) -> None:
-        self.is_stopping = True
+        self.is_stopping_main_loops = True
         for activity, is_main_loop in self._activities.copy().items():
             if is_main_loop:
                 activity.stop()
-        self.release_timeout_policy.begin_shutdown()
+        self.shutdown_timeout_policy.begin_shutdown()
 
     @property
     def has_running_activities(self) -> bool:
@@ -204,10 +204,10 @@ class ClientLifecycle:
 
     def reset(self) -> None:
         """Allow activities to run again, and discard any that an earlier event loop left behind."""
-        self.is_stopping = self._is_stopping_all = False
+        self.is_stopping_main_loops = self._is_stopping_all = False
         self._activities = {}
         self._starts_after_stop.clear()
-        self.release_timeout_policy = ReleaseTimeoutPolicy(self.runtime)
+        self.shutdown_timeout_policy = ShutdownTimeoutPolicy(self.runtime)
 
     def after_fork(self) -> None:
         self._activities = {}
@@ -240,7 +240,7 @@ class StoppableActivity:
     """A long-running activity, such as a worker. Created by ``ClientLifecycle.track_activity``."""
 
     def __init__(
-        self, runtime: Runtime, release_timeout_policy: ReleaseTimeoutPolicy, grace_s: float
+        self, runtime: Runtime, shutdown_timeout_policy: ShutdownTimeoutPolicy, grace_s: float
     ) -> None:
         self.grace_s = grace_s
         self.is_stopping = False
@@ -249,16 +249,16 @@ class StoppableActivity:
         self.user_function_tasks: set[object] = set()
         self._owner_task = runtime.current_task()
         self._runtime = runtime
-        self._release_timeout_policy = release_timeout_policy
+        self._shutdown_timeout_policy = shutdown_timeout_policy
         # The end of the grace period; ``inf`` until a stop, or if the period is unlimited.
         self._grace_deadline = inf
         self._start_grace_period_threadsafe = runtime.make_threadsafe(self._start_grace_period)
         self._is_finished = False
 
         # One watchdog task serves all ``monitor_deadline`` blocks.
-        self._monitor_task: Task[None] | None = None
+        self._watchdog_task: Task[None] | None = None
         self._latest_work: _MonitoredWork | None = None
-        self._monitor_wakes_at_s = inf
+        self._watchdog_wakes_at_s = inf
 
     def stop(self) -> None:
         """Stop accepting work, and start the grace period. This is non-blocking and idempotent."""
@@ -279,7 +279,7 @@ class StoppableActivity:
         self._grace_deadline = self._runtime.time() + self.grace_s
         self.changed.notify()
 
-    def timeout_during_shutdown(self) -> AbstractAsyncContextManager[None]:
+    def timeout_on_shutdown(self) -> AbstractAsyncContextManager[None]:
         """Return a timeout that applies only during shutdown, for requests such as a job's acknowledgement.
 
         After a stop, the request gets the rest of the grace period (if finite), but at least
@@ -290,7 +290,7 @@ class StoppableActivity:
             # Without a grace deadline, only ``RELEASE_TIMEOUT_S`` applies: the timeout is never unlimited.
             return -inf if self._grace_deadline == inf else self._grace_deadline
 
-        return self._release_timeout_policy.timeout_on_shutdown(get_min_deadline=get_earliest_deadline)
+        return self._shutdown_timeout_policy.timeout_on_shutdown(get_earliest_deadline=get_earliest_deadline)
 
     async def wait_unless_stopped(self, wait: Callable[[], Awaitable[T]]) -> T:
         """Await ``wait()`` in this task. On shutdown, cancel the wait and raise ``ActivityStopped``."""
@@ -373,7 +373,7 @@ class StoppableActivity:
         """
         work = _MonitoredWork(on_overdue, time_limit_s, self._runtime.time())
         if on_overdue is not None or time_limit_s is not None:
-            self._start_monitoring(work)
+            self._arm_watchdog(work)
         working_task = self._runtime.current_task()
         self.user_function_tasks.add(working_task)
         try:
@@ -384,36 +384,38 @@ class StoppableActivity:
         if not finished_in_time:
             await self.changed.wait_until(lambda: work.is_monitoring_done)
 
-    def _start_monitoring(self, work: _MonitoredWork) -> None:
-        # Publish the work before reading ``_monitor_wakes_at_s``. Then either the watchdog sees the new work,
+    def _arm_watchdog(self, work: _MonitoredWork) -> None:
+        # Publish the work before reading ``_watchdog_wakes_at_s``. Then either the watchdog sees the new work,
         # or this method sees the watchdog's wake-up time.
         self._latest_work = work
-        watchdog = self._monitor_task
+        watchdog = self._watchdog_task
         # A watchdog from before a fork, or from an earlier event loop, must be replaced too.
         if watchdog is None or watchdog.done() or not self._runtime.owns_task(watchdog):
-            self._monitor_task = self._runtime.spawn(self._run_monitor())
-        elif self._get_overdue_at_s(work) < self._monitor_wakes_at_s:
+            self._watchdog_task = self._runtime.spawn(self._run_watchdog())
+        elif self._effective_deadline(work) < self._watchdog_wakes_at_s:
             self.changed.notify()
 
-    def _get_overdue_at_s(self, work: _MonitoredWork | None) -> float:
+    def _effective_deadline(self, work: _MonitoredWork | None) -> float:
         """Return when ``work`` becomes overdue, or ``inf`` if there is nothing to monitor."""
         if work is None or work.is_monitoring_done:
             return inf
         return min(work.time_limit_deadline, self._grace_deadline)
 
-    async def _run_monitor(self) -> None:
+    async def _run_watchdog(self) -> None:
         """Repeatedly sleep until the latest work's deadline and check it, until the activity finishes.
 
         Finished work doesn't wake this task, so many short jobs cost about one wake-up per time limit.
         """
 
         def should_wake_early() -> bool:
-            return self._is_finished or self._get_overdue_at_s(self._latest_work) < self._monitor_wakes_at_s
+            return (
+                self._is_finished or self._effective_deadline(self._latest_work) < self._watchdog_wakes_at_s
+            )
 
         while not self._is_finished:
             work = self._latest_work
-            self._monitor_wakes_at_s = self._get_overdue_at_s(work)
-            sleep_s = max(0.0, self._monitor_wakes_at_s - self._runtime.time())
+            self._watchdog_wakes_at_s = self._effective_deadline(work)
+            sleep_s = max(0.0, self._watchdog_wakes_at_s - self._runtime.time())
             woke_early = await self.changed.wait_until(should_wake_early, sleep_s)
             if work is not None and not woke_early:
                 await self._report_overdue_unless_finished(work)

@@ -64,7 +64,7 @@ class BaseLock:
         self._spare_pool = spare_pool if value is None else None
         self._ttl = ttl
         self._wait_s = to_timeout_s(wait)
-        self._entry_value = None if value is None else encode_value(value)
+        self._custom_value = None if value is None else encode_value(value)
         # Set by ``leader.campaign_until_stopped``, and shared by all acquisitions of one campaign.
         self._campaign_retry_state: RetryState | None = None
 
@@ -130,12 +130,12 @@ class BaseLock:
 
     def _make_lost_error(self) -> LockLost:
         """Return an error that explains why the lock isn't held."""
-        self._record_reason_if_lost()
+        self._update_loss_reason()
         if self._loss_reason:
             return LockLost(f"{self} was lost, and others may hold it now: {self._loss_reason}")
         return LockLost(f"{self} is not held: acquire it first")
 
-    def _record_reason_if_lost(self) -> None:
+    def _update_loss_reason(self) -> None:
         if self._fencing_token is not None and self._kept_lease is not None and self._kept_lease.lost:
             self._loss_reason = self._kept_lease.why_lost
 
@@ -198,7 +198,7 @@ class BaseLock:
             try:
                 return await self._acquire_once(retry_state, wait_s, timeout)
             except RaftkvError as error:
-                await runtime.sleep(retry_state.backoff_or_raise(error))
+                await runtime.sleep(retry_state.next_delay_or_raise(error))
             if wait_s is not None:
                 wait_s = max(0.0, deadline - runtime.time())
 
@@ -236,7 +236,7 @@ class BaseLock:
         try:
             await lease.start(timeout=timeout)
             # The cluster has granted a lease, so it is reachable. From now on, retry transient errors.
-            retry_state.should_retry_at_startup = True
+            retry_state.retries_transient_errors_at_startup = True
             value = self._build_entry_value(uses_spare_lease=spare is not None)
             path = build_path(self._resource_path, self.name)
             fields = {**encode_bytes_field("value", value), **self._sharing_fields}
@@ -264,7 +264,7 @@ class BaseLock:
         return self._fencing_token
 
     def _build_entry_value(self, *, uses_spare_lease: bool) -> bytes:
-        value = describe_process() if self._entry_value is None else self._entry_value
+        value = describe_current_process() if self._custom_value is None else self._custom_value
         if uses_spare_lease:
             # Processes cloned from a memory snapshot, for example of a VM, share their spare leases. The
             # random suffix identifies which process created the entry.
@@ -277,7 +277,7 @@ class BaseLock:
         Args:
             timeout: The time limit in seconds. None means the TTL.
         """
-        self._record_reason_if_lost()
+        self._update_loss_reason()
         lease, self._kept_lease, self._fencing_token = self._kept_lease, None, None
         if lease is not None:
             await lease.stop(timeout=timeout)
@@ -290,7 +290,7 @@ class BaseLock:
         if not runtime.has_threads:
             timeout_context = self._timeout_context = runtime.timeout(None)
             timeout = await timeout_context.__aenter__()
-            runtime.spawn(self._cancel_block_when_lost(timeout_context, timeout))
+            runtime.spawn(self._cancel_with_block_on_lock_loss(timeout_context, timeout))
         return self
 
     async def __aexit__(
@@ -307,13 +307,13 @@ class BaseLock:
             try:
                 await timeout_context.__aexit__(exc_type, error, traceback)
             except TimeoutError:
-                # The block didn't fail: it was cancelled by ``_cancel_block_when_lost``.
+                # The block didn't fail: it was cancelled by ``_cancel_with_block_on_lock_loss``.
                 has_block_failed = False
         await self.release()
         if was_lost and not has_block_failed:
             raise LockLost(f"{self} was lost before its block ended: {self._loss_reason}")
 
-    async def _cancel_block_when_lost(
+    async def _cancel_with_block_on_lock_loss(
         self, timeout_context: AbstractAsyncContextManager[Timeout], timeout: Timeout
     ) -> None:
         await self.wait_lost()
@@ -323,7 +323,7 @@ class BaseLock:
             expire_now(timeout)
 
 
-def describe_process() -> bytes:
+def describe_current_process() -> bytes:
     """Return the default value of a lock entry: the process id and the host name."""
     return os.fsencode(f"process {os.getpid()} on {socket.gethostname()}")
 

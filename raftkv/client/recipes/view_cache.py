@@ -37,7 +37,7 @@ class ViewCache:
         # Normalize a text or bytes prefix to text, so that it can be stored as JSON.
         self._prefix = decode_key(encode_key(prefix))
         # Used to log only the first of several consecutive failures.
-        self._has_last_write_failed = False
+        self._last_write_failed = False
 
     def read(self) -> ViewState | None:
         """Return the stored state, or None if there is no usable file."""
@@ -59,11 +59,11 @@ class ViewCache:
         try:
             _write_atomically(self._path, json.dumps(document).encode())
         except OSError as error:
-            if not self._has_last_write_failed:
+            if not self._last_write_failed:
                 logger.warning("The cache file %s can't be written: %s", self._path, error)
-            self._has_last_write_failed = True
+            self._last_write_failed = True
         else:
-            self._has_last_write_failed = False
+            self._last_write_failed = False
 
 
 def _write_atomically(path: Path, content: bytes) -> None:

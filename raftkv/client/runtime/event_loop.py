@@ -17,7 +17,7 @@ from contextlib import suppress
 from math import inf
 from typing import Any, TypeVar, cast
 
-from raftkv.client.runtime.interface import PeriodicStep, StepDelay, Task
+from raftkv.client.runtime.interface import PeriodicStep, StepSchedule, Task
 from raftkv.client.runtime.suspends import Instant, suspend_aware_sleep
 
 T = TypeVar("T")
@@ -54,11 +54,11 @@ class EventLoopRuntime:
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         return asyncio.create_task(work)
 
-    def spawn_periodic(self, step: PeriodicStep, initial_delay: StepDelay) -> asyncio.Task[None]:
+    def spawn_periodic(self, step: PeriodicStep, initial_delay: StepSchedule) -> asyncio.Task[None]:
         return self.spawn(self._run_periodic_loop(step, initial_delay, spawned_at=Instant()))
 
     async def _run_periodic_loop(
-        self, step: PeriodicStep, initial_delay: StepDelay, spawned_at: Instant
+        self, step: PeriodicStep, initial_delay: StepSchedule, spawned_at: Instant
     ) -> None:
         """Call ``step`` repeatedly. It returns the delay before its next call, or None to finish."""
         # Subtract the elapsed time, because the event loop may have been blocked before this task first ran.
@@ -112,7 +112,7 @@ class EventLoopRuntime:
         try:
             await asyncio.wait([task])
         except asyncio.CancelledError:
-            await _wait_if_cancelled_by_anyio(task)
+            await _await_cleanup_if_anyio_cancelled(task)
             raise
         task.result()
 
@@ -154,7 +154,7 @@ class EventLoopRuntime:
             await asyncio.wait(pending, timeout=_CLEANUP_TIMEOUT_S)
 
 
-async def _wait_if_cancelled_by_anyio(task: asyncio.Task[None]) -> None:
+async def _await_cleanup_if_anyio_cancelled(task: asyncio.Task[None]) -> None:
     """Wait for a cleanup if inside a cancelled anyio scope, because the program may exit after the scope."""
     anyio = sys.modules.get("anyio")
     # anyio reports a deadline of ``-inf`` inside a cancelled scope.

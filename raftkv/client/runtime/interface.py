@@ -48,7 +48,7 @@ class Event(Protocol):
     async def wait(self) -> object: ...
 
 
-class StepDelay(NamedTuple):
+class StepSchedule(NamedTuple):
     """The delay before the next *step* (iteration) of a periodic task. System suspends count toward it.
 
     The step is due after ``delay_s``. The other fields matter only to ``ThreadRuntime``, where steps with the
@@ -62,7 +62,7 @@ class StepDelay(NamedTuple):
 
 
 # One iteration of a periodic task. Returns the delay before the next step, or None to finish.
-PeriodicStep = Callable[[], Coroutine[Any, Any, StepDelay | None]]
+PeriodicStep = Callable[[], Coroutine[Any, Any, StepSchedule | None]]
 
 
 class Runtime(Protocol):
@@ -95,7 +95,7 @@ class Runtime(Protocol):
     def spawn(self, work: Coroutine[Any, Any, T]) -> Task[T]:
         """Run ``work`` in the background."""
 
-    def spawn_periodic(self, step: PeriodicStep, initial_delay: StepDelay) -> Task[None]:
+    def spawn_periodic(self, step: PeriodicStep, initial_delay: StepSchedule) -> Task[None]:
         """Run ``step`` in the background after an initial delay, and after each delay that it returns."""
 
     def current_task(self) -> object:

@@ -17,7 +17,7 @@ from typing import Protocol
 from weakref import WeakSet
 
 from raftkv.client.forks import register_fork_callback
-from raftkv.client.native import get_gevent_monkey, get_unpatched
+from raftkv.client.native import get_gevent_monkey_module, get_unpatched
 
 # How long an exiting thread waits for its sockets to close, and an exiting program waits for such threads.
 _EXIT_TIMEOUT_S = 1.0
@@ -58,15 +58,15 @@ def start_thread(run: Callable[[], object]) -> None:
     forked worker while the client is restarting its background threads there, which breaks a starting or
     running ``threading.Thread``.
     """
-    if get_gevent_monkey() is None:
+    if get_gevent_monkey_module() is None:
         threading.Thread(target=run, name="raftkv-client", daemon=True).start()
     else:
-        _trigger_gevent_imports()
+        _preload_gevent_modules()
         start_native_thread = get_unpatched("_thread", "start_new_thread")
         start_native_thread(_run_with_gevent_loop, (run,))
 
 
-def _trigger_gevent_imports() -> None:
+def _preload_gevent_modules() -> None:
     """Trigger the lazy imports that gevent would perform when creating its first event loop.
 
     A thread must not wait for another thread's import while it creates its event loop: once gevent has
@@ -98,7 +98,7 @@ def _run_with_gevent_loop(thread_main: Callable[[], object]) -> None:
     finally:
         try:
             # gevent doesn't close an event loop's file descriptors automatically.
-            if get_gevent_monkey().is_anything_patched():
+            if get_gevent_monkey_module().is_anything_patched():
                 sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
         finally:
             _exiting_threads.discard(pool_thread)
@@ -182,7 +182,7 @@ def _stop_gevent_tasks_at_exit() -> None:
     A thread that waits in gevent while Python shuts down can crash the process (greenlet 3.5.6). The clients
     stay open, for other exit handlers.
     """
-    monkey = get_gevent_monkey()
+    monkey = get_gevent_monkey_module()
     runtimes = list(_runtimes) if monkey is not None and monkey.is_module_patched("threading") else []
     for runtime in runtimes:
         runtime.interrupt_tasks()

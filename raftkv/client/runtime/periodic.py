@@ -13,10 +13,10 @@ from functools import partial
 from math import inf
 from typing import NamedTuple, Protocol
 
-from raftkv.client.runtime.interface import Notifier, Runtime, StepDelay
+from raftkv.client.runtime.interface import Notifier, Runtime, StepSchedule
 from raftkv.client.runtime.suspends import SUSPEND_CHECK_INTERVAL_S, time_since_boot_s
 
-# Each ``StepDelay.pool_key`` has its own thread pool, so that hung steps don't delay those of other pools
+# Each ``StepSchedule.pool_key`` has its own thread pool, so that hung steps don't delay those of other pools
 # (docs/decisions/126-clients-limit-their-connections.md).
 MAX_THREADS_PER_POOL = 16
 
@@ -55,11 +55,11 @@ class PeriodicScheduler:
         # The thread that removes a task from this dict owns the task, and either runs or cancels it.
         self._next_steps: dict[PeriodicTask, _ScheduledStep] = {}
         # The most urgent step of each pool is last.
-        self._due_by_pool: dict[Hashable, list[_ScheduledStep]] = {}
+        self._due_steps_by_pool: dict[Hashable, list[_ScheduledStep]] = {}
         # An ``object()`` token stands for each thread, so that it can be registered before it starts.
-        self._pool_by_worker: dict[object, Hashable] = {}
+        self._pool_key_by_worker: dict[object, Hashable] = {}
         # Normally at most one. A race may start a second timer thread, which is harmless.
-        self._timer_thread_ids: set[object] = set()
+        self._timer_tokens: set[object] = set()
         # When the timer thread will next scan the tasks, and whether a step was added that is due earlier.
         self._next_scan_at_s = inf
         self._is_early_scan_needed = False
@@ -68,9 +68,9 @@ class PeriodicScheduler:
     @property
     def has_idle_timer_thread(self) -> bool:
         """Whether the timer thread is still running although all tasks have finished."""
-        return bool(self._timer_thread_ids) and not self._next_steps and not self._pool_by_worker
+        return bool(self._timer_tokens) and not self._next_steps and not self._pool_key_by_worker
 
-    def add(self, task: PeriodicTask, delay: StepDelay) -> None:
+    def add(self, task: PeriodicTask, delay: StepSchedule) -> None:
         """Schedule the task's next step after ``delay``. Raises ``RuntimeError`` if no thread can start."""
         now_s = time_since_boot_s()
         step = _ScheduledStep(task, now_s + delay.delay_s, now_s + delay.max_delay_s, delay.pool_key)
@@ -78,13 +78,13 @@ class PeriodicScheduler:
         if step.due_at_s < self._next_scan_at_s:
             self._is_early_scan_needed = True
             self._scan_notifier.notify()
-        if not self._timer_thread_ids:
+        if not self._timer_tokens:
             timer_token = object()
             try:
-                self._timer_thread_ids.add(timer_token)
+                self._timer_tokens.add(timer_token)
                 self._runtime.spawn(self._run_timer_loop(timer_token))
             except BaseException:
-                self._timer_thread_ids.discard(timer_token)
+                self._timer_tokens.discard(timer_token)
                 self.remove(task)
                 raise
 
@@ -96,17 +96,17 @@ class PeriodicScheduler:
         """Run the timer thread. There is no event loop: in this runtime, ``await`` blocks the thread."""
         while True:
             try:
-                while self._next_steps or self._pool_by_worker:
+                while self._next_steps or self._pool_key_by_worker:
                     self._dispatch_due_tasks()
                     await self._wait_for_next_scan()
             finally:
-                self._timer_thread_ids.discard(timer_token)
+                self._timer_tokens.discard(timer_token)
 
             # NB: Check again after deregistering. If a task is added concurrently, either this check sees the
             # task, or ``add`` sees that no timer thread runs, and starts one.
             if not self._next_steps:
                 return
-            self._timer_thread_ids.add(timer_token)
+            self._timer_tokens.add(timer_token)
 
     async def _wait_for_next_scan(self) -> None:
         """Wait until a step may be due."""
@@ -124,7 +124,7 @@ class PeriodicScheduler:
         await self._scan_notifier.wait_until(lambda: self._is_early_scan_needed, max(0.0, scan_at_s - now_s))
 
     def _dispatch_due_tasks(self) -> None:
-        """Rebuild ``_due_by_pool``, and start a worker thread for each due step, up to each pool's limit."""
+        """Rebuild ``_due_steps_by_pool``, and start a worker thread for each due step, up to each pool's limit."""
         now_s = time_since_boot_s()
         due_steps = [step for step in self._next_steps.copy().values() if step.due_at_s <= now_s]
         due_steps.sort(key=lambda step: (step.overdue_at_s, step.due_at_s), reverse=True)
@@ -132,8 +132,8 @@ class PeriodicScheduler:
         for step in due_steps:
             pool_key = _OVERDUE_POOL_KEY if step.overdue_at_s <= now_s else step.pool_key
             due_by_pool[pool_key].append(step)
-        self._due_by_pool = dict(due_by_pool)
-        worker_counts = Counter(self._pool_by_worker.copy().values())
+        self._due_steps_by_pool = dict(due_by_pool)
+        worker_counts = Counter(self._pool_key_by_worker.copy().values())
         for pool_key, steps in due_by_pool.items():
             free_thread_count = MAX_THREADS_PER_POOL - worker_counts[pool_key]
             for _ in range(min(len(steps), free_thread_count)):
@@ -144,7 +144,7 @@ class PeriodicScheduler:
         if (first_task := self._pop_due_task(pool_key)) is None:
             return
         worker_token = object()
-        self._pool_by_worker[worker_token] = pool_key
+        self._pool_key_by_worker[worker_token] = pool_key
         with suppress(RuntimeError):
             self._start_thread(partial(self._run_worker, worker_token, pool_key, first_task))
             return
@@ -158,16 +158,16 @@ class PeriodicScheduler:
                 task.run_step()
                 task = self._pop_due_task(pool_key)
         finally:
-            del self._pool_by_worker[worker_token]
+            del self._pool_key_by_worker[worker_token]
 
     def _pop_due_task(self, pool_key: Hashable) -> PeriodicTask | None:
         """Remove and return the pool's most urgent due task, if any."""
         while True:
             # Don't check for an empty list first, because another worker could empty it in between.
             try:
-                step = self._due_by_pool.get(pool_key, []).pop()
+                step = self._due_steps_by_pool.get(pool_key, []).pop()
             except IndexError:
                 return None
-            # Skip tasks that were removed or rescheduled since ``_due_by_pool`` was built.
+            # Skip tasks that were removed or rescheduled since ``_due_steps_by_pool`` was built.
             if self._next_steps.get(step.task) is step and self.remove(step.task):
                 return step.task

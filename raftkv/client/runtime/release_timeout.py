@@ -22,7 +22,7 @@ _RECENT_FAILURE_WINDOW_S = 0.5
 _NO_RESPONSE_DETAIL = "the cluster didn't respond in time, and this process is shutting down"
 
 
-class ReleaseTimeoutPolicy:
+class ShutdownTimeoutPolicy:
     """Applies a shutdown timeout to the requests that finish a client's work and release its leases."""
 
     def __init__(self, runtime: Runtime) -> None:
@@ -54,12 +54,12 @@ class ReleaseTimeoutPolicy:
 
     @asynccontextmanager
     async def timeout_on_shutdown(
-        self, get_min_deadline: Callable[[], float] = lambda: -inf
+        self, get_earliest_deadline: Callable[[], float] = lambda: -inf
     ) -> AsyncIterator[None]:
         """Raise ``Unreachable`` if the block runs for more than ``RELEASE_TIMEOUT_S`` during shutdown.
 
         Consecutive failing blocks share one timeout. It never expires before the time that
-        ``get_min_deadline`` returns, such as the end of a grace period.
+        ``get_earliest_deadline`` returns, such as the end of a grace period.
         """
         # None until the client starts to shut down.
         timeout_started_at_s: float | None = None
@@ -68,7 +68,7 @@ class ReleaseTimeoutPolicy:
         timeout: Timeout
 
         def compute_deadline(started_at_s: float) -> float:
-            return max(started_at_s + RELEASE_TIMEOUT_S, get_min_deadline())
+            return max(started_at_s + RELEASE_TIMEOUT_S, get_earliest_deadline())
 
         def start_timeout() -> None:
             """Set the deadline once. A call from ``begin_shutdown`` may arrive after the block has exited."""

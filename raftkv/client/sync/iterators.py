@@ -48,7 +48,7 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
                 raise StopAsyncIteration
             return self._get_item_and_mark_delivered(task)
 
-        return self._runner.iterate(self._runner.lifecycle.repeat_until_stopped(next_item_or_stop))
+        return self._runner.iterate(self._runner.lifecycle.yield_results_until_stopped(next_item_or_stop))
 
     def __next__(self) -> T:
         try:
@@ -98,7 +98,9 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
         self._fetch_task = None
         if task.cancelled():
             raise RuntimeError(
-                CLIENT_CLOSED_MESSAGE if self._runner.runtime.is_closed else "this iterator was closed"
+                CLIENT_CLOSED_MESSAGE
+                if self._runner.runtime.is_rejecting_calls
+                else "this iterator was closed"
             )
         return self._get_item_and_mark_delivered(task)
 

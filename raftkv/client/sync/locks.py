@@ -19,7 +19,7 @@ LockOrLeaseT = TypeVar("LockOrLeaseT", bound=BaseLock | AsyncKeptLease)
 
 
 class _LeaseBackedWrapper(BlockingContextWrapper[LockOrLeaseT]):
-    _raises_on_forked_exit = True
+    _exit_raises_in_forked_child = True
 
     @property
     def lost(self) -> bool:
@@ -87,7 +87,7 @@ class KeptLease(_LeaseBackedWrapper[AsyncKeptLease]):
 
     check = make_blocking(AsyncKeptLease.check)
     track_lock = make_blocking(AsyncKeptLease.track_lock)
-    start = make_blocking(AsyncKeptLease.start, starts=True)
+    start = make_blocking(AsyncKeptLease.start, binds_to_process=True)
     # Both revoke the lease. If that fails, ``end`` raises, whereas ``stop`` lets the lease expire.
     stop = make_blocking(AsyncKeptLease.stop)
     end = make_blocking(AsyncKeptLease.end)
@@ -99,7 +99,7 @@ class _BaseBlockingLock(_LeaseBackedWrapper[LockT]):
     @property
     def name(self) -> str:
         """The name of the lock or election."""
-        return self._inner_unchecked.name
+        return self._inner_without_fork_check.name
 
     @property
     def fencing_token(self) -> int:
@@ -121,7 +121,7 @@ class _BaseBlockingLock(_LeaseBackedWrapper[LockT]):
 
     check = make_blocking(BaseLock.check)
     held = make_blocking(BaseLock.held)
-    acquire = make_blocking(BaseLock.acquire, starts=True)
+    acquire = make_blocking(BaseLock.acquire, binds_to_process=True)
     release = make_blocking(BaseLock.release)
 
 

@@ -44,7 +44,7 @@ class CoroutineRunner:
         try:
             self.run(work)
         except RuntimeError:
-            if not self.runtime.is_closed:
+            if not self.runtime.is_rejecting_calls:
                 raise
 
     def close(self) -> None:

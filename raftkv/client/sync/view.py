@@ -70,15 +70,15 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
     def _inner(self) -> AsyncView:
         """The wrapped ``AsyncView``, after checking whether it must be reset (after a fork) or started.
 
-        The inherited attribute ``_inner_unchecked`` is the same object without these checks.
+        The inherited attribute ``_inner_without_fork_check`` is the same object without these checks.
         """
         reset_if_forked()
         if self._starts_on_next_use:
             self.start()
-        return self._inner_unchecked
+        return self._inner_without_fork_check
 
     def start(self, *, timeout: Duration | None = None) -> None:
-        self._runner.run(self._inner_unchecked.start(timeout=timeout))
+        self._runner.run(self._inner_without_fork_check.start(timeout=timeout))
         self._starts_on_next_use = self._is_closed = False
 
     start.__doc__ = AsyncView.start.__doc__
@@ -87,7 +87,7 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
         """Stop updating the view, like leaving its ``with`` block. The view keeps its last state."""
         self._starts_on_next_use, self._is_closed = False, True
         _views_with_callbacks.pop(id(self), None)
-        self._runner.run_cleanup(self._inner_unchecked.stop())
+        self._runner.run_cleanup(self._inner_without_fork_check.stop())
 
     stop = close
 
@@ -104,18 +104,18 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
         self.close()
 
     def _after_fork(self) -> None:
-        self._inner_unchecked._after_fork()
+        self._inner_without_fork_check._after_fork()
         self._schedule_restart()
 
     def _schedule_restart(self) -> None:
         """After a fork or a reopening of the client, make the view start on its next use, unless closed."""
-        self._starts_on_next_use = not self._is_closed and not self._runner.runtime.is_closed
+        self._starts_on_next_use = not self._is_closed and not self._runner.runtime.is_rejecting_calls
         # Start a view with callbacks immediately, because this process may never read from it.
-        if self._starts_on_next_use and self._inner_unchecked._callbacks:
+        if self._starts_on_next_use and self._inner_without_fork_check._callbacks:
             # If no thread can be started, fall back to starting on first use. Raising would prevent the
             # remaining views from being reset.
             with suppress(RuntimeError):
-                self._runner.runtime.spawn(self._inner_unchecked.start())
+                self._runner.runtime.spawn(self._inner_without_fork_check.start())
 
     @property
     def is_current(self) -> bool:
@@ -156,11 +156,13 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
         # In uWSGI's master process, which must avoid threads, a view loads its items but defers following
         # their changes, so no thread runs the callback. Call it here, so that forked workers inherit its
         # effects.
-        if self._inner_unchecked._is_following_deferred:
+        if self._inner_without_fork_check._is_following_deferred:
             try:
                 callback(self.copy())
             except Exception:
-                logger.exception("A callback of the view %r has failed", self._inner_unchecked._prefix)
+                logger.exception(
+                    "A callback of the view %r has failed", self._inner_without_fork_check._prefix
+                )
         return callback
 
     copy = make_blocking(AsyncView.copy)
@@ -217,7 +219,7 @@ def _stop_callbacks_at_exit() -> None:
     Python kills daemon threads at arbitrary points during shutdown, which can crash extension modules.
     """
     join_tasks_briefly(
-        [task for view in list(_views.values()) for task in view._inner_unchecked._stop_callbacks()]
+        [task for view in list(_views.values()) for task in view._inner_without_fork_check._stop_callbacks()]
     )
 
 

@@ -30,15 +30,15 @@ class BlockingWrapper(Generic[A_co]):
 
     def __init__(self, runner: CoroutineRunner, inner: A_co) -> None:
         self._runner = runner
-        self._inner_unchecked = inner
+        self._inner_without_fork_check = inner
         # None until the object is started.
         self._owner_pid: int | None = None
 
     @property
     def _inner(self) -> A_co:
-        """The wrapped object, after a fork check. Use ``_inner_unchecked`` only for fork-safe operations."""
+        """The wrapped object, after a fork check. Use ``_inner_without_fork_check`` only for fork-safe operations."""
         self._raise_if_forked()
-        return self._inner_unchecked
+        return self._inner_without_fork_check
 
     @property
     def _is_forked_copy(self) -> bool:
@@ -61,7 +61,7 @@ class BlockingContextWrapper(BlockingWrapper[A_co]):
     """The blocking version of an asynchronous context manager."""
 
     # Whether leaving the block in a forked child raises, to report that the child never held a lock or lease.
-    _raises_on_forked_exit = False
+    _exit_raises_in_forked_child = False
 
     def __enter__(self) -> Self:
         self._bind_to_process()
@@ -77,7 +77,7 @@ class BlockingContextWrapper(BlockingWrapper[A_co]):
     ) -> None:
         if self._is_forked_copy:
             # Leave the cleanup to the parent process, and never hide the block's own error.
-            if self._raises_on_forked_exit and error is None:
+            if self._exit_raises_in_forked_child and error is None:
                 self._raise_if_forked()
             return
         inner: Any = self._inner
@@ -86,7 +86,7 @@ class BlockingContextWrapper(BlockingWrapper[A_co]):
 
 @overload
 def make_blocking(
-    method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]], *, starts: bool = False
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]], *, binds_to_process: bool = False
 ) -> Callable[Concatenate[BlockingWrapper[A], P], T]: ...
 @overload
 def make_blocking(
@@ -104,7 +104,7 @@ def make_blocking(
     method: Callable[..., Any],
     convert: Callable[[CoroutineRunner, Any], Any] | None = None,
     *,
-    starts: bool = False,
+    binds_to_process: bool = False,
 ) -> Callable[..., Any]:
     """Create a ``BlockingWrapper`` method with the same parameters and docstring as ``method``.
 
@@ -117,7 +117,7 @@ def make_blocking(
 
     @functools.wraps(method)
     def blocking_method(self: BlockingWrapper[Any], /, *args: Any, **kwargs: Any) -> Any:
-        if starts:
+        if binds_to_process:
             self._bind_to_process()
         try:
             result = method(self._inner, *args, **kwargs)

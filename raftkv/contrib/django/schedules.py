@@ -24,12 +24,12 @@ def load_schedules() -> dict[str, Callable[[], None]]:
     Raises ``ImproperlyConfigured`` if an entry is invalid.
     """
     return {
-        name: _build_schedule_runner(name, entry)
+        name: _parse_schedule_entry(name, entry)
         for name, entry in getattr(settings, "RAFTKV_SCHEDULES", {}).items()
     }
 
 
-def _build_schedule_runner(name: str, entry: dict[str, Any]) -> Callable[[], None]:
+def _parse_schedule_entry(name: str, entry: dict[str, Any]) -> Callable[[], None]:
     setting_name = f"RAFTKV_SCHEDULES[{name!r}]"
     options = {"timezone": settings.TIME_ZONE, "retry": True} | options_to_kwargs(
         setting_name, entry, _OPTIONS
@@ -50,7 +50,7 @@ def _build_schedule_runner(name: str, entry: dict[str, Any]) -> Callable[[], Non
         raise ImproperlyConfigured(
             f"The CALL of {setting_name} must be a task, or a function that isn't async"
         )
-    if _needs_arguments(target):
+    if _has_required_arguments(target):
         raise ImproperlyConfigured(f"The CALL of {setting_name} needs arguments, but a schedule passes none")
     try:
         raftkv.check_schedule(**{option: value for option, value in options.items() if option != "retry"})
@@ -63,7 +63,7 @@ def _build_schedule_runner(name: str, entry: dict[str, Any]) -> Callable[[], Non
     return lambda: client.schedule(add_namespace(name), function=run_isolated, **options)
 
 
-def _needs_arguments(target: Any) -> bool:
+def _has_required_arguments(target: Any) -> bool:
     """Return whether a function or a Django task has required arguments, other than a task's context."""
     function = target if callable(target) else getattr(target, "func", target)
     placeholder_args = [None] if getattr(target, "takes_context", False) else []

@@ -55,14 +55,14 @@ def token_id_prefix(user: str) -> str:
     return f"+{sha256(user.encode()).hexdigest()[:32]}~"
 
 
-def is_valid_name(name: str) -> bool:
+def is_valid_account_name(name: str) -> bool:
     """Return whether ``name`` is a valid user or role name."""
     return _NAME_RE.fullmatch(name) is not None
 
 
-def check_name(name: str) -> None:
+def check_account_name(name: str) -> None:
     """Raise ``BadRequest`` unless ``name`` is a valid user or role name."""
-    if not is_valid_name(name):
+    if not is_valid_account_name(name):
         raise BadRequest(f"the name of a user or role {NAME_RULE_TEXT}")
 
 

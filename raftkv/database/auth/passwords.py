@@ -159,7 +159,7 @@ class PasswordVerifier:
         """
         if not (self._failure_windows or self._pending_checks):
             return
-        self._check_lockout(source)
+        self._raise_if_locked_out(source)
         address, _ = source
         # Each pending check may fail, so the limit on a source's failures also limits its pending checks.
         if (
@@ -167,7 +167,7 @@ class PasswordVerifier:
             or self._pending_count_by_source[address, _ANY_USER] >= _MAX_PENDING_CHECKS_PER_ADDRESS
             or self._shared_logins_by_address[address] >= _MAX_SHARED_LOGINS_PER_ADDRESS
         ):
-            raise _make_too_many_logins_error()
+            raise _make_too_many_pending_logins_error()
 
     async def verify(self, source: LoginSource, password: str, stored_hash: str) -> bool:
         """Return whether ``password`` matches ``stored_hash``. Raises ``TooManyLogins``."""
@@ -185,7 +185,7 @@ class PasswordVerifier:
             # Count this as a failed guess. The caller caches correct passwords (``sessions.py``), so even
             # this rejection can reveal that the guess was wrong.
             self._record_failed_login(source)
-            raise _make_too_many_logins_error()
+            raise _make_too_many_pending_logins_error()
         self._pending_count_by_source.update([source, _make_per_address_key(source)])
 
         # Shield the task: cancelling the request doesn't stop the thread, so the attempt must still count.
@@ -205,7 +205,7 @@ class PasswordVerifier:
         try:
             async with self._hashing_lock:
                 # Check again, because other attempts may have failed during the wait for the lock.
-                self._check_lockout(source)
+                self._raise_if_locked_out(source)
                 is_correct = await asyncio.to_thread(verify_password, password, stored_hash)
             if is_correct:
                 self._failure_windows.pop(source, None)
@@ -220,7 +220,7 @@ class PasswordVerifier:
         self._increment_failures(source)
         self._increment_failures(_make_per_address_key(source))
 
-    def _check_lockout(self, source: LoginSource) -> None:
+    def _raise_if_locked_out(self, source: LoginSource) -> None:
         now_s = asyncio.get_running_loop().time()
         for key, limit in (
             (source, _MAX_FAILURES_PER_SOURCE),
@@ -251,7 +251,7 @@ def _make_per_address_key(source: LoginSource) -> LoginSource:
     return address, _ANY_USER
 
 
-def _make_too_many_logins_error() -> TooManyLogins:
+def _make_too_many_pending_logins_error() -> TooManyLogins:
     return TooManyLogins("too many clients are logging in with passwords", retry_after_ms=5000)
 
 

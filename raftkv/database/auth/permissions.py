@@ -1,7 +1,7 @@
 """The permission model: actions on key ranges, as granted to users and as required by commands. No I/O.
 
 Ranges are half-open, ``[start, end)``, and an ``end`` of None means no upper bound. Clients' keys start at
-``FIRST_KEY``. The keys below it are *reserved* for internal data.
+``FIRST_CLIENT_KEY``. The keys below it are *reserved* for internal data.
 
 - Anything that isn't granted is denied.
 - Access to a range requires permission for the whole range.
@@ -25,7 +25,7 @@ from raftkv.errors import BadRequest
 from raftkv.state_machine.commands.base import KeylessCommandError
 from raftkv.state_machine.commands.commands import RequestCommand
 from raftkv.state_machine.store.locks import to_ordinary_key_range
-from raftkv.state_machine.store.row import FIRST_KEY, to_client_key
+from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, to_client_key
 from raftkv.state_machine.store.store import prefix_end
 
 
@@ -48,7 +48,7 @@ class Permission(NamedTuple):
     """A grant of ``actions`` on the keys in ``[start, end)``."""
 
     actions: frozenset[Action]
-    start: bytes = FIRST_KEY
+    start: bytes = FIRST_CLIENT_KEY
     end: bytes | None = None
 
     def has_same_scope(self, other: Permission) -> bool:
@@ -122,7 +122,7 @@ class PermissionSet:
 
     def permitted_ranges(self, action: Action) -> Iterable[tuple[bytes, bytes | None]]:
         """Return the key ranges on which ``action`` is permitted."""
-        return [(FIRST_KEY, None)] if self.is_admin else self._ranges_by_action[action]
+        return [(FIRST_CLIENT_KEY, None)] if self.is_admin else self._ranges_by_action[action]
 
     def denied_ranges(self, action: Action) -> Iterator[tuple[bytes, bytes | None]]:
         """Yield the complement of ``permitted_ranges``."""
@@ -221,13 +221,13 @@ def iter_required_permissions(command: RequestCommand) -> Iterator[RequiredPermi
 def range_to_selector(start: bytes, end: bytes | None) -> dict[str, bytes]:
     """Convert a stored key range to a client's selector: ``key``, ``prefix``, or ``start`` and ``end``."""
     # A range that ends among the reserved keys is empty, and its end has no equivalent client key.
-    if end is not None and end < FIRST_KEY:
+    if end is not None and end < FIRST_CLIENT_KEY:
         end = start
     if end == start + b"\0":
         return {"key": to_client_key(start)}
     if end == prefix_end(start):
         return {"prefix": to_client_key(start)}
-    client_start = b"" if start == FIRST_KEY else to_client_key(start)
+    client_start = b"" if start == FIRST_CLIENT_KEY else to_client_key(start)
     if end is None:
         return {"start": client_start} if client_start else {"prefix": b""}
     return {"start": client_start, "end": to_client_key(end)}
@@ -247,7 +247,9 @@ def format_missing_permission(actions: Iterable[Action], start: bytes, end: byte
     return format_permission(actions, start, end)
 
 
-def format_permission(actions: Iterable[Action], start: bytes = FIRST_KEY, end: bytes | None = None) -> str:
+def format_permission(
+    actions: Iterable[Action], start: bytes = FIRST_CLIENT_KEY, end: bytes | None = None
+) -> str:
     """Format a permission in CLI syntax: ``admin``, ``read,write:app/*``, ``read:key`` or ``read:a..b``."""
     sorted_actions = sorted(actions, key=list(Action).index)
     if Action.ADMIN in sorted_actions or (ordinary_range := to_ordinary_key_range(start, end)) is None:

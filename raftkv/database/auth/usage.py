@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from raftkv.errors import UserLimitExceeded
-from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota, format_share_exhausted
+from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota, format_share_exhausted_message
 
 # If ``UserLimits.watches`` is set, it also limits each kind of etcd streaming call, with this many to spare.
 _SPARE_STREAMS = 8
@@ -25,7 +25,7 @@ def check_fair_share(shares: FairShareQuota, user: str, capacity: int, resource:
     """
     if user != NO_USER and not shares.has_capacity(user, capacity):
         raise UserLimitExceeded(
-            f"{format_share_exhausted(user, resource)}: ask another node", retry_after_ms=1000
+            f"{format_share_exhausted_message(user, resource)}: ask another node", retry_after_ms=1000
         )
 
 

@@ -18,7 +18,7 @@ from raftkv.database.large_requests import ARCHIVE_READ_BYTES, TimeSlicer
 from raftkv.database.listing import RangeView
 from raftkv.errors import CrossShard, RevisionCompacted
 from raftkv.state_machine.commands.commands import EtcdEnvelope, RequestCommand
-from raftkv.state_machine.commands.compare import row_satisfies
+from raftkv.state_machine.commands.compare import row_satisfies_comparison
 from raftkv.state_machine.commands.etcd import (
     EtcdAlarm,
     EtcdGrant,
@@ -43,7 +43,7 @@ _MAX_SORTED_LEASES = 10_000
 _LEASE_ID_FIXED_BITS = 1 << 62 | 1 << 30
 
 
-class AuthorizedKeyspace(Protocol):
+class UserDatabaseProtocol(Protocol):
     """The subset of ``Database`` that reads and writes keys with a user's permissions."""
 
     @property
@@ -63,7 +63,7 @@ class AuthorizedKeyspace(Protocol):
     async def execute(self, command: RequestCommand, *, deadline: float, adds_bytes: int = 0) -> Any: ...
 
 
-class UnrestrictedExecutor(CommandExecutor, Protocol):
+class NodeDatabaseProtocol(CommandExecutor, Protocol):
     """The subset of ``NodeDatabase`` that is used without permission checks."""
 
     @property
@@ -74,16 +74,16 @@ class EtcdOperations:
     """etcd's operations, with the permissions of one user."""
 
     def __init__(
-        self, keyspace: AuthorizedKeyspace, unrestricted_executor: UnrestrictedExecutor, machine: KvMachine
+        self, user_database: UserDatabaseProtocol, node_database: NodeDatabaseProtocol, machine: KvMachine
     ) -> None:
-        self._keyspace = keyspace
-        self._session = keyspace.session
-        self._unrestricted_executor = unrestricted_executor
+        self._user_database = user_database
+        self._session = user_database.session
+        self._node_database = node_database
         self._machine = machine
 
-    def with_keyspace(self, user_database: AuthorizedKeyspace) -> EtcdOperations:
+    def with_user_database(self, user_database: UserDatabaseProtocol) -> EtcdOperations:
         """Return the same operations, bound to the user of ``user_database``."""
-        return EtcdOperations(user_database, self._unrestricted_executor, self._machine)
+        return EtcdOperations(user_database, self._node_database, self._machine)
 
     def require_admin(self) -> None:
         if self._session is not None:
@@ -99,16 +99,16 @@ class EtcdOperations:
         machine = self._machine
         if machine.shards is not None:
             raise CrossShard(SHARDED_STORE_MESSAGE)
-        return machine.store.revision > 0 and not self.is_import_loading
+        return machine.store.revision > 0 and not self.is_import_copying_keys
 
     @property
-    def is_import_loading(self) -> bool:
+    def is_import_copying_keys(self) -> bool:
         """Whether an import from etcd has copied only some of the keys so far."""
         return self._machine.etcd.last_import.phase == ImportPhase.LOADING
 
     async def catch_up(self, deadline: float) -> None:
         """Wait until this node has caught up. Raises ``CrossShard`` if the store turns out to be sharded."""
-        await self._unrestricted_executor.node_interface.read_barrier(deadline)
+        await self._node_database.node_interface.read_barrier(deadline)
         if self._machine.shards is not None:
             raise CrossShard(SHARDED_STORE_MESSAGE)
 
@@ -116,15 +116,15 @@ class EtcdOperations:
         """Catch up, and advance an empty store to revision 1 as in etcd. Call before other operations."""
         await self.catch_up(deadline)
         if self._machine.store.revision == 0:
-            await self._unrestricted_executor.execute(EtcdEnvelope(EtcdStart()), deadline=deadline)
+            await self._node_database.execute(EtcdEnvelope(EtcdStart()), deadline=deadline)
 
     @property
     def oldest_revision(self) -> int:
         """The oldest revision that can be read; 0 if nothing was compacted."""
-        return self._unrestricted_executor.oldest_revision
+        return self._node_database.oldest_revision
 
     @property
-    def client_compact_revision(self) -> int:
+    def last_requested_compact_revision(self) -> int:
         """The revision of the last compaction that a client requested, or 0.
 
         Unlike ``oldest_revision``, it doesn't depend on how much history this node has.
@@ -146,7 +146,7 @@ class EtcdOperations:
         if not is_single_key or query.keys_only or query.count_only or query.has_filters:
             return None
         try:
-            item = self._keyspace.get_local(key, revision if revision > 0 else 0)
+            item = self._user_database.get_local(key, revision if revision > 0 else 0)
         except RevisionCompacted:
             return None
         current_revision = self._machine.store.revision
@@ -173,7 +173,7 @@ class EtcdOperations:
         current_revision = self._machine.store.revision
         slicer = TimeSlicer()
         # In etcd's API, a revision of 0 or less means the current revision.
-        view = self._keyspace.open_range(query.start, query.end, max(0, query.revision))
+        view = self._user_database.open_range(query.start, query.end, max(0, query.revision))
         if memory is not None and not view.is_in_memory:
             memory.reserve_total_bytes(ARCHIVE_READ_BYTES)
         key_count = await view.count()
@@ -185,7 +185,7 @@ class EtcdOperations:
             if memory is not None and is_first_read and rows:
                 memory.reserve_for_range(min(key_count, collector.rows_needed), sample_rows=rows)
             for page in paginate_rows(rows):
-                matching_rows = collector.add(page)
+                matching_rows = collector.add_rows(page)
                 if memory is not None:
                     memory.charge_page(matching_rows, self._machine.store, view.revision)
                 await slicer.maybe_yield()
@@ -198,7 +198,7 @@ class EtcdOperations:
         """Evaluate a read-only transaction on the local state, as of the current revision."""
         # As in etcd, a transaction without keys needs no permission.
         if any(txn.spans()):
-            self._keyspace.authorize(EtcdEnvelope(txn))
+            self._user_database.authorize(EtcdEnvelope(txn))
         revision = self._machine.store.revision
         slicer = TimeSlicer()
 
@@ -227,33 +227,35 @@ class EtcdOperations:
             end = None  # no upper bound
         else:
             end = compare.end
-        view = self._keyspace.open_range(compare.key, end, revision)
+        view = self._user_database.open_range(compare.key, end, revision)
         cursor = None
         is_empty = True
         while True:
             await slicer.maybe_yield()
             rows, cursor = await view.read_rows(PAGE_ROWS, cursor, reverse=False)
             for page in paginate_rows(rows):
-                if not all(row_satisfies(row, compare) for _, row in page):
+                if not all(row_satisfies_comparison(row, compare) for _, row in page):
                     return False
                 is_empty = False
                 await slicer.maybe_yield()
             if cursor is None:
                 # As in etcd, an empty range is compared like one missing key.
-                return row_satisfies(None, compare) if is_empty else True
+                return row_satisfies_comparison(None, compare) if is_empty else True
 
     async def write(self, operation: EtcdOperation, deadline: float, adds_bytes: int = 0) -> Any:
         """Apply ``operation``. Returns an ``EtcdResult`` or ``TxnResult``."""
-        return await self._keyspace.execute(EtcdEnvelope(operation), deadline=deadline, adds_bytes=adds_bytes)
+        return await self._user_database.execute(
+            EtcdEnvelope(operation), deadline=deadline, adds_bytes=adds_bytes
+        )
 
     def get_changes_at_compact_revision(self, start: bytes, end: bytes | None) -> list[Change] | None:
-        """Return a range's changes at ``client_compact_revision``, or None if this node doesn't have them."""
+        """Return a range's changes at ``last_requested_compact_revision``, or None if this node doesn't have them."""
         if self._session is not None:
             self._session.require_range(Action.WATCH, start, end)
         history = self._machine.store.history
         if (
             history.last_compacted_changes is None
-            or history.compacted_revision != self.client_compact_revision
+            or history.compacted_revision != self.last_requested_compact_revision
         ):
             return None
         return [
@@ -268,8 +270,8 @@ class EtcdOperations:
             self._session.require_access_to_any_key(Action.WRITE)
         lease_id = lease or (randbits(62) | _LEASE_ID_FIXED_BITS)
         command = EtcdEnvelope(EtcdGrant(lease_id, ttl_ms))
-        granted: LeaseResult = await self._unrestricted_executor.execute(
-            command, deadline=deadline, user=self._keyspace.user
+        granted: LeaseResult = await self._node_database.execute(
+            command, deadline=deadline, user=self._user_database.user
         )
         return granted
 
@@ -288,7 +290,7 @@ class EtcdOperations:
     # -- for administrators --------------------------------------------------------------------------------
 
     async def set_alarm(self, member: int, kind: int, deadline: float, *, is_raised: bool) -> None:
-        await self._keyspace.execute(EtcdEnvelope(EtcdAlarm(member, kind, is_raised)), deadline=deadline)
+        await self._user_database.execute(EtcdEnvelope(EtcdAlarm(member, kind, is_raised)), deadline=deadline)
 
     async def open_mvcc_snapshot(self) -> MvccSnapshot:
         """Return the key versions that this node has in memory. Raises ``TooManyRequests``."""
@@ -299,7 +301,7 @@ class EtcdOperations:
         """Apply one part of an import from etcd. Raises ``ImportConflict``."""
         self.require_admin()
         command = EtcdEnvelope(part)
-        result: EtcdResult = await self._unrestricted_executor.execute(
+        result: EtcdResult = await self._node_database.execute(
             command, deadline=deadline, adds_bytes=size_bytes
         )
         return result

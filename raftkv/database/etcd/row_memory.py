@@ -13,7 +13,7 @@ from raftkv.errors import RaftkvError
 from raftkv.state_machine.engine.etcd.ranges import RowPage
 from raftkv.state_machine.store.store import Store
 
-ChargeMemory = Callable[[int, int], None]
+MemoryChargeCallback = Callable[[int, int], None]
 """Called with (item count, bytes) to add to a response's memory usage. Raises if memory is exhausted.
 
 Each item, such as a copied row, adds a fixed overhead to the bytes.
@@ -46,16 +46,16 @@ class RowMemoryTracker:
         "_abort_request",
         "_charge_additional",
         "_copied_bytes",
+        "_exclusive_bytes",
         "_recount_task",
         "_referenced_pages",
-        "_unshared_bytes",
         "reserve_total_bytes",
     )
 
     def __init__(
         self,
         reserve_total_bytes: Callable[[int], None],
-        charge_additional: ChargeMemory,
+        charge_additional: MemoryChargeCallback,
         abort_request: Callable[[RaftkvError], None],
     ) -> None:
         """Create a tracker.
@@ -70,7 +70,7 @@ class RowMemoryTracker:
         self._abort_request = abort_request
         self._copied_bytes = 0
         # The size of the referenced rows that only this response keeps alive.
-        self._unshared_bytes = 0
+        self._exclusive_bytes = 0
         # (page, revision at which the page was read)
         self._referenced_pages: list[tuple[RowPage, int]] = []
         self._recount_task: asyncio.Task[None] | None = None
@@ -98,28 +98,29 @@ class RowMemoryTracker:
         if self.can_copy_rows:
             self.charge_copied_rows(len(page.keys), sum(map(len, page.keys + page.rows)))
             return
-        exclusive_bytes = _count_unshared_bytes(page, revision, store)
-        self._unshared_bytes += exclusive_bytes
+        exclusive_bytes = _count_exclusively_held_bytes(page, revision, store)
+        self._exclusive_bytes += exclusive_bytes
         item_count = 1  # The whole page, because its rows aren't copied.
         self._charge_additional(item_count, _REFERENCE_BYTES * len(page.keys) + exclusive_bytes)
         self._referenced_pages.append((page, revision))
         if self._recount_task is None:
-            self._recount_task = asyncio.create_task(self._recount_periodically(store))
+            self._recount_task = asyncio.create_task(self._recount_memory_periodically(store))
 
-    async def _recount_periodically(self, store: Store) -> None:
+    async def _recount_memory_periodically(self, store: Store) -> None:
         try:
             while True:
                 await asyncio.sleep(
                     max(_MIN_RECOUNT_INTERVAL_S, _RECOUNT_INTERVAL_PER_PAGE_S * len(self._referenced_pages))
                 )
                 page_sizes = (
-                    _count_unshared_bytes(page, revision, store) for page, revision in self._referenced_pages
+                    _count_exclusively_held_bytes(page, revision, store)
+                    for page, revision in self._referenced_pages
                 )
                 exclusive_bytes = sum(await TimeSlicer().collect(page_sizes))
-                growth_bytes = exclusive_bytes - self._unshared_bytes
+                growth_bytes = exclusive_bytes - self._exclusive_bytes
                 if growth_bytes > LARGE_PAYLOAD_BYTES:
                     self._charge_additional(0, growth_bytes)  # no new items
-                    self._unshared_bytes = exclusive_bytes
+                    self._exclusive_bytes = exclusive_bytes
         except RaftkvError as error:
             # Drop the traceback, whose frames would keep the rows alive.
             self._abort_request(error.with_traceback(None))
@@ -130,7 +131,7 @@ class RowMemoryTracker:
             self._recount_task.cancel()
 
 
-def _count_unshared_bytes(page: RowPage, revision: int, store: Store) -> int:
+def _count_exclusively_held_bytes(page: RowPage, revision: int, store: Store) -> int:
     """Return the size of the page's rows that aren't known to be shared with the store or its history."""
     if revision >= store.history.compacted_revision:
         # The in-memory history still holds every row that was replaced since ``revision``.

@@ -3,7 +3,7 @@
 etcd keeps each key's row (value and metadata) as of the last compaction, and every later change. For example,
 if a key was written at revisions 3, 7 and 12, and the store was compacted at 10, versions 7 and 12 remain.
 
-Versions are ordered by revision, then by sub-revision. Internal keys (below ``FIRST_KEY``) are omitted.
+Versions are ordered by revision, then by sub-revision. Internal keys (below ``FIRST_CLIENT_KEY``) are omitted.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from itertools import chain
 from raftkv.database.large_requests import TimeSlicer
 from raftkv.errors import TooManyRequests
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.store.row import FIRST_KEY, to_client_key, unpack_mod_and_sub_revision
+from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, to_client_key, unpack_mod_and_sub_revision
 from raftkv.state_machine.store.slices import SLICE_ROWS, batched
 
 # One big sort would block the event loop, so rows are sorted in blocks of this size and merged lazily.
-_SORT_RUN_ROWS = 1_500
+_SORT_BLOCK_ROWS = 1_500
 
 # Only stored keys that start with this byte are escaped. For speed, all others skip ``to_client_key``.
 _ESCAPE_BYTE = 0
@@ -41,7 +41,7 @@ class MvccSnapshot:
             block for _, changes in history.export_blocks() for block in batched(changes, SLICE_ROWS)
         ]
         # The rows as of the compaction as (revision, sub-revision, key, row), in sorted blocks.
-        self._base_row_runs: list[list[tuple[int, int, bytes, bytes]]] = [[]]
+        self._sorted_row_blocks: list[list[tuple[int, int, bytes, bytes]]] = [[]]
         # For each of those rows that has since been replaced or deleted, the revision of that change.
         self._replacing_revision_by_key: dict[bytes, int] = {}
 
@@ -51,13 +51,13 @@ class MvccSnapshot:
         snapshot = cls(machine)
         slicer = TimeSlicer()
         if snapshot.compact_revision:
-            await snapshot._collect_unchanged_base_rows(machine, slicer)
-            await snapshot._collect_replaced_base_rows(slicer)
-            partial_block = snapshot._base_row_runs[-1]
+            await snapshot._collect_rows_from_store(machine, slicer)
+            await snapshot._collect_rows_from_history(slicer)
+            partial_block = snapshot._sorted_row_blocks[-1]
             partial_block.sort()
         return snapshot
 
-    async def _collect_unchanged_base_rows(self, machine: KvMachine, slicer: TimeSlicer) -> None:
+    async def _collect_rows_from_store(self, machine: KvMachine, slicer: TimeSlicer) -> None:
         """Collect the rows that haven't changed since the compaction, from the store."""
         try:
             store_snapshot = machine.store.open_snapshot()
@@ -67,43 +67,43 @@ class MvccSnapshot:
             while not store_snapshot.is_exhausted:
                 keys_and_rows = store_snapshot.read_chunk()
                 for key, row in zip(keys_and_rows[::2], keys_and_rows[1::2], strict=True):
-                    self._maybe_add_base_row(key, row)
+                    self._add_row_if_precompaction(key, row)
                     # Checking first avoids creating a coroutine for every row.
                     if slicer.should_yield:
                         await slicer.maybe_yield()
         finally:
             machine.store.release_snapshot(store_snapshot)
 
-    async def _collect_replaced_base_rows(self, slicer: TimeSlicer) -> None:
+    async def _collect_rows_from_history(self, slicer: TimeSlicer) -> None:
         """Collect the rows that were current at the compaction but have changed since, from the history."""
         for changes in self._change_blocks:
             for revision, key, old_row, _new_row in changes:
-                if old_row is not None and self._maybe_add_base_row(key, old_row):
+                if old_row is not None and self._add_row_if_precompaction(key, old_row):
                     self._replacing_revision_by_key[key] = revision
             await slicer.maybe_yield()
 
     async def aclose(self) -> None:
         """Free the rows incrementally, because freeing a million in one step takes 300 ms."""
         slicer = TimeSlicer()
-        for block in self._base_row_runs:
+        for block in self._sorted_row_blocks:
             block.clear()
             await slicer.maybe_yield()
 
-    def _maybe_add_base_row(self, key: bytes, row: bytes) -> bool:
+    def _add_row_if_precompaction(self, key: bytes, row: bytes) -> bool:
         """Add ``row`` unless it is internal or newer than the compaction. Return whether it was added."""
         revision, sub_revision = unpack_mod_and_sub_revision(row)
-        if revision > self.compact_revision or key < FIRST_KEY:
+        if revision > self.compact_revision or key < FIRST_CLIENT_KEY:
             return False
-        block = self._base_row_runs[-1]
+        block = self._sorted_row_blocks[-1]
         block.append((revision, sub_revision, key, row))
-        if len(block) == _SORT_RUN_ROWS:
+        if len(block) == _SORT_BLOCK_ROWS:
             block.sort()
-            self._base_row_runs.append([])
+            self._sorted_row_blocks.append([])
         return True
 
     async def has_keys_at_revision(self, revision: int) -> bool:
         """Return whether any key existed at ``revision``, which must not be before the compaction."""
-        key_count = sum(map(len, self._base_row_runs))
+        key_count = sum(map(len, self._sorted_row_blocks))
         slicer = TimeSlicer()
         if key_count > len(self._replacing_revision_by_key):
             # At least one key hasn't changed since the compaction.
@@ -111,7 +111,7 @@ class MvccSnapshot:
         # Replay the creations and deletions up to ``revision``.
         for changes in self._change_blocks:
             for change_revision, key, old_row, new_row in changes:
-                if change_revision <= revision and key >= FIRST_KEY:
+                if change_revision <= revision and key >= FIRST_CLIENT_KEY:
                     if new_row and not old_row:
                         key_count += 1
                     elif old_row and not new_row:
@@ -130,7 +130,7 @@ class MvccSnapshot:
         sub_revision = 0
 
         # First the rows as of the compaction, which are older than all changes.
-        for row_revision, stored_sub_revision, key, row in merge(*self._base_row_runs):
+        for row_revision, stored_sub_revision, key, row in merge(*self._sorted_row_blocks):
             # REST API transactions record no sub-revisions, so number their rows consecutively.
             next_sub_revision = sub_revision + 1 if row_revision == previous_revision else 0
             sub_revision = max(stored_sub_revision, next_sub_revision)
@@ -148,7 +148,7 @@ class MvccSnapshot:
         for change_revision, key, _old_row, new_row in chain(*self._change_blocks):
             if change_revision > revision:
                 return
-            if key >= FIRST_KEY:
+            if key >= FIRST_CLIENT_KEY:
                 sub_revision = sub_revision + 1 if change_revision == previous_revision else 0
                 previous_revision = change_revision
                 client_key = to_client_key(key) if key[0] == _ESCAPE_BYTE else key

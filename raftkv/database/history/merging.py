@@ -16,7 +16,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from raftkv.archive.records import ChangeRecord, HistoricalRangePage, RangeGap
-from raftkv.database.history.point_in_time import PointInTime, make_pinned_to_other_store_error
+from raftkv.database.history.point_in_time import PointInTime, make_store_mismatch_error
 from raftkv.database.history.reading import HistoryPage, KeyChanges
 from raftkv.state_machine.engine.sharding.owners import FIRST_EPOCH
 from raftkv.state_machine.store.ring import shard_of_key
@@ -36,7 +36,7 @@ class PastKeyState(NamedTuple):
     was_leased_or_absent: bool = False
 
     @property
-    def may_exist_without_lease(self) -> bool:
+    def may_have_existed_without_lease(self) -> bool:
         """Whether the key existed without a lease, or that can't be ruled out."""
         if self.is_unavailable:
             return not self.was_leased_or_absent
@@ -61,7 +61,7 @@ class KeyVersion(NamedTuple):
     record: ChangeRecord | None
 
 
-def pin_points_in_time(pages: Sequence[HistoryPage]) -> tuple[PointInTime, ...]:
+def attach_history_positions(pages: Sequence[HistoryPage]) -> tuple[PointInTime, ...]:
     """Return the query's points in time, with each group's history position attached.
 
     With these positions, later requests read the same state. A point given as a revision needs none.
@@ -71,7 +71,7 @@ def pin_points_in_time(pages: Sequence[HistoryPage]) -> tuple[PointInTime, ...]:
     first_page = pages[0]
     cluster_ids = {page.cluster_id for page in pages}
     if not all(cluster_ids.issuperset(point.pins) for point in first_page.moments):
-        raise make_pinned_to_other_store_error()
+        raise make_store_mismatch_error()
     pinned = []
     for index, point in enumerate(first_page.moments):
         if point.revision is not None:
@@ -106,7 +106,7 @@ def merge_key_states(
         keys = {key for key in keys if not prefix.contains_key(key)}
     lowest_key = next_page_key if reverse and next_page_key is not None else start
     for past_range in past_ranges:
-        gap_keys = past_range.iter_first_unavailable_key_per_gap(current_rows, lowest_key)
+        gap_keys = past_range.iter_gap_placeholder_keys(current_rows, lowest_key)
         keys.update(key for key in gap_keys if end is None or key < end)
 
     states = []
@@ -184,7 +184,7 @@ class _MergedHistoricalRange(NamedTuple):
         ranges: Sequence[HistoricalRangePage], *, lists_deletions: bool
     ) -> _MergedHistoricalRange:
         records = [record for page in ranges for record in page.records]
-        unavailable_keys = {key for page in ranges for key in page.unknown_keys}
+        unavailable_keys = {key for page in ranges for key in page.unavailable_keys}
         if lists_deletions:
             latest_deletions = {record.key: record for record in sorted(records, key=_BY_REVISION)}
             return _MergedHistoricalRange(latest_deletions, unavailable_keys, gaps=[])
@@ -205,13 +205,11 @@ class _MergedHistoricalRange(NamedTuple):
             state = PastKeyState(_decode_optional_row(change.old), change=change)
 
         # These gaps only lack changes of leased keys, so a row without a lease is still reliable.
-        if gaps and not state.may_exist_without_lease:
+        if gaps and not state.may_have_existed_without_lease:
             return PastKeyState(None, is_unavailable=True, was_leased_or_absent=True)
         return state
 
-    def iter_first_unavailable_key_per_gap(
-        self, current_rows: dict[bytes, bytes], start: bytes
-    ) -> Iterator[bytes]:
+    def iter_gap_placeholder_keys(self, current_rows: dict[bytes, bytes], start: bytes) -> Iterator[bytes]:
         """Yield each gap's first unavailable key at or after ``start``."""
         for gap in self.gaps:
             key = max(start, gap.start)
@@ -261,7 +259,7 @@ def merge_versions(
     for record in records:
         if len(versions) == limit:
             return versions, versions[-1].revision
-        if not _is_result_of_change(row, record, latest_gap_revision):
+        if not _is_row_produced_by_change(row, record, latest_gap_revision):
             break
         versions.append(KeyVersion(record.revision, _decode_optional_row(row), record))
         row = record.old
@@ -293,7 +291,7 @@ def _merge_change_records(group_changes: Sequence[KeyChanges]) -> tuple[list[Cha
     return records, has_older_records
 
 
-def _is_result_of_change(row: bytes | None, record: ChangeRecord, latest_gap_revision: int) -> bool:
+def _is_row_produced_by_change(row: bytes | None, record: ChangeRecord, latest_gap_revision: int) -> bool:
     """Return whether ``record`` certainly produced ``row`` (None: absent), with no change in between."""
     if record.is_deletion and record.revision < latest_gap_revision:
         # The key may have been recreated and deleted again within the gap.

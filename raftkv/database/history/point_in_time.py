@@ -18,14 +18,14 @@ from raftkv.state_machine.store.row import MAX_REVISION
 _MAX_AGE_MS = 1 << 46
 # How far ahead a client's clock may be.
 _MAX_CLOCK_SKEW_MS = 60_000
-_MS = timedelta(milliseconds=1)
+_ONE_MILLISECOND = timedelta(milliseconds=1)
 _UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _REVISION_RE = re.compile(r"[0-9]{1,18}")
 
 Revision = Annotated[int, Meta(ge=0, lt=MAX_REVISION)]
 _Milliseconds = Annotated[int, Meta(ge=0, lt=2 * _MAX_AGE_MS)]
 # The time recorded with a group's changes. It never decreases, even if the wall clocks are set back.
-_HistoryTime = Annotated[int, Meta(ge=0, lt=1 << 62)]
+_MonotonicMilliseconds = Annotated[int, Meta(ge=0, lt=1 << 62)]
 
 
 class HistoryPosition(Struct, frozen=True, array_like=True):
@@ -36,8 +36,8 @@ class HistoryPosition(Struct, frozen=True, array_like=True):
     """
 
     revision: Revision | None
-    earliest_ms: _HistoryTime = 0
-    latest_ms: _HistoryTime = 0
+    earliest_ms: _MonotonicMilliseconds = 0
+    latest_ms: _MonotonicMilliseconds = 0
 
 
 class PointInTime(Struct, frozen=True, array_like=True):
@@ -70,9 +70,13 @@ class PointInTime(Struct, frozen=True, array_like=True):
                 )
                 return PointInTime(wall_ms, positions)
             if (age := parse_age(text)) is not None:
-                return NOW if age == timedelta(0) else PointInTime(age_ms=min(age // _MS, _MAX_AGE_MS))
+                return (
+                    NOW
+                    if age == timedelta(0)
+                    else PointInTime(age_ms=min(age // _ONE_MILLISECOND, _MAX_AGE_MS))
+                )
             timestamp = parse_time_or_age(text, UTC)
-            return PointInTime(wall_ms=max(0, (timestamp - _UNIX_EPOCH) // _MS))
+            return PointInTime(wall_ms=max(0, (timestamp - _UNIX_EPOCH) // _ONE_MILLISECOND))
         except (ValueError, msgspec.DecodeError):
             raise BadRequest(
                 f"{text[:100]!r} is not a point in time: give a time such as 2026-12-27T09:00:00Z, "
@@ -103,7 +107,7 @@ class PointInTime(Struct, frozen=True, array_like=True):
 NOW = PointInTime()
 
 
-def make_pinned_to_other_store_error() -> RevisionCompacted:
+def make_store_mismatch_error() -> RevisionCompacted:
     """Create the error for a point in time that is pinned to groups other than this store's."""
     return RevisionCompacted(
         "that point in time belongs to another store, or is from before a cluster was restored or removed: "

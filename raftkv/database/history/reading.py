@@ -23,7 +23,7 @@ from raftkv.database.history.point_in_time import (
     HistoryPosition,
     PointInTime,
     Revision,
-    make_pinned_to_other_store_error,
+    make_store_mismatch_error,
 )
 from raftkv.database.sharding.locator import ShardLocator
 from raftkv.errors import CrossShard, RevisionCompacted
@@ -35,7 +35,7 @@ MAX_PAGE_KEYS = 1_000
 _PAGE_BYTES = 1 << 20
 _MIN_RECORDS_PER_PAGE = 2  # Even if they exceed the byte limit; see ``KeyChanges``.
 _MAX_KEY_BYTES_IN_ERROR = 200
-_PAGE_WITHOUT_CHANGES = HistoricalRangePage(records=[], unknown_keys=[], next_key=None)
+_PAGE_WITHOUT_CHANGES = HistoricalRangePage(records=[], unavailable_keys=[], next_key=None)
 
 
 class _GroupRemovalPosition(NamedTuple):
@@ -104,7 +104,7 @@ class KeyChanges(Struct):
     If ``has_more``, there are at least two ``records``, as the first may repeat the previous page's last.
     """
 
-    # ``serving`` and ``epochs`` are as in ``HistoryPage``.
+    # ``served_shard_flags`` and ``epochs`` are as in ``HistoryPage``.
     serving: bytes
     epochs: list[int]
     # The current row, or None if the key is absent or this group doesn't serve it.
@@ -129,7 +129,7 @@ class HistoryReader:
 
     def __init__(self, machine: KvMachine, shard_locator: ShardLocator, archive: Archive | None) -> None:
         self._machine = machine
-        self._store = machine.store
+        self._kv_store = machine.store
         self._shard_locator = shard_locator
         # None if this node keeps no history on disk, in which case the ``_archive`` property raises.
         self._optional_archive = archive
@@ -153,7 +153,7 @@ class HistoryReader:
     def _last_group_removal(self) -> _GroupRemovalPosition | None:
         """The last removal of a group within the local history. Always None outside the home group."""
         table = self._shard_locator.table
-        if table is None or not self._shard_locator.is_home:
+        if table is None or not self._shard_locator.is_home_cluster:
             return None
         predates_history = table.history_lost_revision < self._machine.timeline.start_after_revision
         if predates_history or not table.history_lost_timeline_ms:
@@ -162,7 +162,7 @@ class HistoryReader:
 
     @property
     def _shard_epochs(self) -> list[int]:
-        shards = self._shard_locator.shards
+        shards = self._shard_locator.local_shard_state
         return [] if shards is None else [shard.epoch for shard in shards.local_shards]
 
     async def read_page(self, query: HistoryPageQuery, deadline: float) -> HistoryPage:
@@ -177,15 +177,15 @@ class HistoryReader:
         try:
             revisions = [await self._position_to_revision(position, deadline) for position in positions]
         except RevisionCompacted as error:
-            self._cap_suggested_revision(error, query.start, query.end)
+            self._cap_oldest_revision_in_error(error, query.start, query.end)
             raise
         exact_revisions = []
         for position, revision in zip(positions, revisions, strict=True):
-            is_exact = position.revision is not None or await archive.is_revision_exact(revision)
+            is_exact = position.revision is not None or await archive.is_time_lookup_exact(revision)
             exact_revisions.append(revision if is_exact else 0)
         page = HistoryPage(
             cluster_id=self._shard_locator.identity.incarnation,
-            serving=self._shard_locator.visibility.serving,
+            serving=self._shard_locator.shard_visibility.served_shard_flags,
             epochs=self._shard_epochs,
             now_ms=now_ms,
             moments=points,
@@ -207,7 +207,9 @@ class HistoryReader:
             await self._fill_page_with_deletions(page, query, deadline, changed_only=changed_only)
         return page
 
-    def _cap_suggested_revision(self, error: RevisionCompacted, start: bytes, end: bytes | None) -> None:
+    def _cap_oldest_revision_in_error(
+        self, error: RevisionCompacted, start: bytes, end: bytes | None
+    ) -> None:
         """Cap the oldest readable revision in ``error`` at the revision at which the range's shard left.
 
         This group's later revisions are meaningless for that shard's keys.
@@ -249,7 +251,7 @@ class HistoryReader:
         self, query: HistoryPageQuery, revision: int, stop_key: bytes | None
     ) -> HistoricalRangePage:
         """Return the rows at ``revision`` of the keys that changed since, no further than ``stop_key``."""
-        if revision >= self._store.revision:
+        if revision >= self._kv_store.revision:
             return _PAGE_WITHOUT_CHANGES
         if query.reverse:
             start = stop_key or query.start
@@ -268,7 +270,9 @@ class HistoryReader:
             page.rows, page.rest = self._read_current_rows(query.start, query.end, query.limit, reverse=False)
         deletions = await archive.read_deletions(query.start, page.rest or query.end, query.limit, deadline)
         deletions = deletions._replace(records=self._convert_to_wall_times(deletions.records))
-        times_after_gaps_ms = (archive.timeline.to_wall_ms(gap.wall_ms + 1) for gap in deletions.range_gaps)
+        times_after_gaps_ms = (
+            archive.timeline.to_wall_ms(gap.until_history_ms + 1) for gap in deletions.range_gaps
+        )
         page.since_ms = max([self._history_complete_since_ms, *times_after_gaps_ms])
         if changed_only:
             page.rows = self._get_rows_for_keys(_collect_changed_keys(deletions))
@@ -277,7 +281,7 @@ class HistoryReader:
 
     def _get_rows_for_keys(self, keys: set[bytes]) -> list[tuple[bytes, bytes]]:
         """Return (key, current row) for each of ``keys`` that exists."""
-        return [(key, row) for key in keys if (row := self._store.get_row(key)) is not None]
+        return [(key, row) for key in keys if (row := self._kv_store.get_row(key)) is not None]
 
     def _read_current_rows(
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool
@@ -286,7 +290,7 @@ class HistoryReader:
         rows: list[tuple[bytes, bytes]] = []
         is_hidden = self._shard_locator.make_hidden_key_filter()
         size_bytes = 0
-        for count, (key, row) in enumerate(self._store.iter_rows(start, end, reverse=reverse)):
+        for count, (key, row) in enumerate(self._kv_store.iter_rows(start, end, reverse=reverse)):
             if count == limit or size_bytes >= _PAGE_BYTES:
                 # In reverse, the returned key is the exclusive end of the next page.
                 return rows, (key + b"\0" if reverse else key)
@@ -303,7 +307,7 @@ class HistoryReader:
             return HistoryPosition(self._choose_read_revision(point.revision, start, end))
         # Neither a revision nor a timestamp means now.
         if point.wall_ms is None:
-            return HistoryPosition(self._store.revision)
+            return HistoryPosition(self._kv_store.revision)
         position = self._resolve_wall_time(point, point.wall_ms, now_ms)
         if (removal := self._last_group_removal) is not None:
             if position.revision is None:
@@ -319,8 +323,10 @@ class HistoryReader:
         timeline = self._machine.timeline
         if (position := point.pins.get(self._shard_locator.identity.incarnation)) is not None:
             return position
-        if point.pins and (self._shard_locator.shards is None or self._shard_locator.is_home):
-            raise make_pinned_to_other_store_error()
+        if point.pins and (
+            self._shard_locator.local_shard_state is None or self._shard_locator.is_home_cluster
+        ):
+            raise make_store_mismatch_error()
 
         # Only other groups have a pinned position. This group therefore joined (or rejoined) after the
         # pinning, and all its changes are later. If it has lost history since, by leaving or being restored,
@@ -328,12 +334,12 @@ class HistoryReader:
         if point.pins:
             return HistoryPosition(timeline.start_after_revision)
         earliest_ms, latest_ms = self._archive.resolve_wall_time(
-            wall_ms, now_ms, is_age=point.age_ms is not None
+            wall_ms, now_ms, is_relative=point.age_ms is not None
         )
         if earliest_ms >= timeline.last_entry_history_ms and timeline.covers_time(earliest_ms):
             # Nothing was written after that time. Use the revision, because a later write may still get the
             # same time.
-            return HistoryPosition(self._store.revision)
+            return HistoryPosition(self._kv_store.revision)
         return HistoryPosition(
             revision=None, earliest_ms=earliest_ms, latest_ms=min(latest_ms, timeline.last_entry_history_ms)
         )
@@ -342,7 +348,7 @@ class HistoryReader:
         """Return the revision at which to read ``position``. Every higher revision happened after it."""
         if (revision := position.revision) is None:
             return await self._archive.revision_at(position.earliest_ms, deadline)
-        check_revision_applied(self._store, revision)
+        check_revision_applied(self._kv_store, revision)
         await self._archive.wait_until_backfilled_to(revision, deadline)
         return revision
 
@@ -351,10 +357,10 @@ class HistoryReader:
 
         Return 0 if the shard hasn't left, or if the range isn't within a single shard.
         """
-        if (shards := self._shard_locator.shards) is None:
+        if (shards := self._shard_locator.local_shard_state) is None:
             return 0
         try:
-            shard = _find_shard(start, end)
+            shard = _shard_of_range_or_zero(start, end)
         except CrossShardError:
             return 0
         return 0 if shards.served_shard_flags[shard] else shards.local_shards[shard].frozen_revision
@@ -366,11 +372,11 @@ class HistoryReader:
         reached revision 500 through writes to other shards. A request for revision 150 means B's revision
         150, not A's. A has no later changes to that shard, so it reads at 500.
         """
-        shards = self._shard_locator.shards
+        shards = self._shard_locator.local_shard_state
         if shards is None:
             return revision
         try:
-            shard = _find_shard(start, end)
+            shard = _shard_of_range_or_zero(start, end)
         except CrossShardError:
             raise CrossShard(
                 "these keys are in different shards, whose revisions differ: give a time or an age"
@@ -381,11 +387,11 @@ class HistoryReader:
         return self._choose_revision_as_non_owner(revision, local_shard)
 
     def _choose_revision_as_owner(self, revision: int, local_shard: LocalShardState) -> int:
-        was_with_previous_owner = revision < local_shard.left_previous_owner_revision
+        was_with_previous_owner = revision < local_shard.previous_owner_last_revision
         if self._group_removed_at_ms and was_with_previous_owner:
             # That owner may be the removed group, whose history is lost.
             error = self._make_history_lost_error()
-            error.extra["oldest"] = local_shard.left_previous_owner_revision
+            error.extra["oldest"] = local_shard.previous_owner_last_revision
             raise error
 
         # The archive rejects a revision from before its history. If this group has lost no changes, reading
@@ -398,9 +404,9 @@ class HistoryReader:
         had_already_left = 0 < local_shard.frozen_revision <= revision
         if was_never_here or had_already_left:
             # This group has no later changes to the shard, so it reads at its current revision.
-            revision = self._store.revision
+            revision = self._kv_store.revision
         else:
-            revision = min(revision, self._store.revision)
+            revision = min(revision, self._kv_store.revision)
 
         # Like the owner, skip ahead to the start of a complete history. That is also safe after a group was
         # removed, because the owner then rejects the revisions that may be lost.
@@ -420,9 +426,9 @@ class HistoryReader:
         archive = self._archive
         key = query.key
         is_hidden = self._shard_locator.make_hidden_key_filter()
-        row = None if is_hidden is not None and is_hidden(key) else self._store.get_row(key)
+        row = None if is_hidden is not None and is_hidden(key) else self._kv_store.get_row(key)
         changes = KeyChanges(
-            serving=self._shard_locator.visibility.serving,
+            serving=self._shard_locator.shard_visibility.served_shard_flags,
             epochs=self._shard_epochs,
             row=row,
             records=[],
@@ -430,7 +436,7 @@ class HistoryReader:
             gap=None,
             since_ms=0,
         )
-        before_revision = (self._store.revision if query.until is None else query.until) + 1
+        before_revision = (self._kv_store.revision if query.until is None else query.until) + 1
         size_bytes = 0
         while changes.has_more:
             wanted_count = query.limit if size_bytes < _PAGE_BYTES else _MIN_RECORDS_PER_PAGE
@@ -457,7 +463,7 @@ class HistoryReader:
         return [record._replace(wall_ms=timeline.to_wall_ms(record.wall_ms)) for record in records]
 
 
-def _find_shard(start: bytes, end: bytes | None) -> int:
+def _shard_of_range_or_zero(start: bytes, end: bytes | None) -> int:
     """Return a range's shard. Internal keys have none, and count as shard 0. Raises ``CrossShardError``."""
     return shard_of_range(start, end) or 0
 
@@ -477,13 +483,13 @@ def _require_unambiguous_time(position: HistoryPosition, past: HistoricalRangePa
 
 
 def _collect_changed_keys(past: HistoricalRangePage) -> set[bytes]:
-    return {*(record.key for record in past.records), *past.unknown_keys}
+    return {*(record.key for record in past.records), *past.unavailable_keys}
 
 
 def _filter_by_keys(past: HistoricalRangePage, keys: set[bytes]) -> HistoricalRangePage:
     records = [record for record in past.records if record.key in keys]
     return HistoricalRangePage(
-        records, [key for key in past.unknown_keys if key in keys], past.next_key, past.range_gaps
+        records, [key for key in past.unavailable_keys if key in keys], past.next_key, past.range_gaps
     )
 
 

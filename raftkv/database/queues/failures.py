@@ -10,7 +10,7 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from raftkv.base.queues import MAX_PRIORITY, escape_surrogates
-from raftkv.state_machine.commands.operations import MAX_INCREMENT_RESULT
+from raftkv.state_machine.commands.operations import MAX_INT64
 
 # The message after an error's type, in ``TYPE: MESSAGE`` or ``TYPE(MESSAGE)``.
 _ERROR_MESSAGE_RE = re.compile(r"(: |\().*")
@@ -41,7 +41,7 @@ class FailureRecord(NamedTuple):
         """The approximate size, counting only the free-text fields."""
         return len(self.error) + len(self.traceback) + len(self.worker)
 
-    def to_short_record(self, error_bytes: int) -> FailureRecord:
+    def truncated(self, error_bytes: int) -> FailureRecord:
         """Return a copy with the error cut to ``error_bytes``, and no traceback, worker or start time."""
         # Measure the error as JSON, which needs several bytes for an escaped character.
         quotes_bytes = 2
@@ -66,7 +66,7 @@ class FailureRecord(NamedTuple):
                 escape_surrogates(str(fields["worker"])),
                 _normalize_timestamp(fields["started"]),
                 _normalize_timestamp(fields["time"]),
-                max(0, min(MAX_INCREMENT_RESULT, int(fields["attempts"]))),
+                max(0, min(MAX_INT64, int(fields["attempts"]))),
                 max(-MAX_PRIORITY, min(MAX_PRIORITY, int(fields["priority"]))),
             )
         except (ValueError, TypeError, OverflowError, RecursionError):

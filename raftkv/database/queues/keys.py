@@ -90,7 +90,7 @@ class JobKey(NamedTuple):
         return due_at_ms * 1000
 
     @property
-    def next_band_start(self) -> int:
+    def next_priority_start(self) -> int:
         """The first position after the job's band."""
         return (self.position // _BAND_WIDTH + 1) * _BAND_WIDTH
 
@@ -109,7 +109,7 @@ class JobKey(NamedTuple):
         return JobKey(int(position), job_id, int(attempts), int(crashes or 0))
 
 
-def encode_band_position(priority: int, due_at_ms: int) -> int:
+def encode_priority_position(priority: int, due_at_ms: int) -> int:
     """Return the position of a job with a non-zero priority that became due at ``due_at_ms``."""
     band = MAX_PRIORITY - priority
     if priority < 0:
@@ -117,9 +117,9 @@ def encode_band_position(priority: int, due_at_ms: int) -> int:
     return band * _BAND_WIDTH + due_at_ms
 
 
-def priority_band_range(priority: int) -> range:
+def priority_position_range(priority: int) -> range:
     """Return the range of positions for a non-zero priority."""
-    start = encode_band_position(priority, due_at_ms=0)
+    start = encode_priority_position(priority, due_at_ms=0)
     return range(start, start + _BAND_WIDTH)
 
 
@@ -140,7 +140,7 @@ class QueueKeyLayout:
         self.retry_failure_prefix = prefix + b"failures/"
         self.paused_key = prefix + b"paused"
 
-    def key_before_position(self, position: int) -> bytes:
+    def position_start_key(self, position: int) -> bytes:
         """Return the range bound that sorts just before the jobs at ``position``.
 
         With the current time in µs as the position, the bound separates the due jobs from the delayed jobs.
@@ -150,13 +150,13 @@ class QueueKeyLayout:
     @property
     def negative_priority_range(self) -> KeyRange:
         """The key range of the due jobs with a negative priority."""
-        return self.key_before_position(_NEGATIVE_BANDS_START), self.key_before_position(_BANDS_END)
+        return self.position_start_key(_NEGATIVE_BANDS_START), self.position_start_key(_BANDS_END)
 
     def due_job_ranges(self, now_us: int) -> tuple[KeyRange, KeyRange, KeyRange]:
         """Return the key ranges of the due jobs in delivery order: positive, zero and negative priority."""
         negative_start, negative_end = self.negative_priority_range
         positive = (self.jobs_prefix, negative_start)
-        zero = (negative_end, self.key_before_position(now_us))
+        zero = (negative_end, self.position_start_key(now_us))
         negative = (negative_start, negative_end)
         return positive, zero, negative
 
@@ -166,7 +166,7 @@ class QueueKeyLayout:
     def delayed_priority_key(self, job_key: JobKey) -> bytes:
         return b"%b%017d-%b" % (self.delayed_priority_prefix, job_key.position, job_key.id)
 
-    def promotable_range(self, now_us: int) -> KeyRange:
+    def due_delayed_priority_range(self, now_us: int) -> KeyRange:
         """Return the ``later/`` range of the jobs that are now due and must be promoted to their bands."""
         return self.delayed_priority_prefix, b"%b%017d" % (self.delayed_priority_prefix, now_us)
 

@@ -28,7 +28,7 @@ class _JobWaiter:
     def __init__(self) -> None:
         self.wakeup = asyncio.Event()
         # Set if the request was woken for a job that isn't stored yet.
-        self.announced_bytes: int | None = None
+        self.incoming_job_bytes: int | None = None
 
 
 class WorkerWaitQueue:
@@ -52,7 +52,7 @@ class WorkerWaitQueue:
         self._claim_tasks: dict[asyncio.Task[Any], None] = {}
 
         # These events are set when the stored jobs change or a claim finishes.
-        self._watcher_wakeups: dict[asyncio.Event, None] = {}
+        self._change_events: dict[asyncio.Event, None] = {}
 
     @property
     def pending_claim_count(self) -> int:
@@ -60,7 +60,7 @@ class WorkerWaitQueue:
         return len(self._claim_tasks)
 
     @property
-    def is_empty(self) -> bool:
+    def has_no_waiters(self) -> bool:
         return not self._waiters
 
     def start_claim(self, write: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
@@ -72,7 +72,7 @@ class WorkerWaitQueue:
 
     def _on_claim_done(self, task: asyncio.Task[Any]) -> None:
         del self._claim_tasks[task]
-        for event in self._watcher_wakeups:
+        for event in self._change_events:
             event.set()
 
         # Retrieve the exception, because asyncio would log it as unhandled if the request is gone.
@@ -84,14 +84,14 @@ class WorkerWaitQueue:
         if self._claim_tasks:
             await asyncio.wait(self._claim_tasks)
 
-    async def announce_jobs(self, sizes_bytes: Iterable[int]) -> None:
+    async def wake_for_incoming_jobs(self, sizes_bytes: Iterable[int]) -> None:
         """Wake one waiter for each job that the caller will propose immediately after this call.
 
         This lets a job and its claim share a log entry.
         """
         for waiter, size_bytes in list(zip(self._waiters, sizes_bytes, strict=False)):
             del self._waiters[waiter]
-            waiter.announced_bytes = size_bytes
+            waiter.incoming_job_bytes = size_bytes
             waiter.wakeup.set()
 
         # Let the waiters start their claims before the node batches its pending proposals into an entry.
@@ -104,7 +104,7 @@ class WorkerWaitQueue:
 
         ``in_front`` skips ahead of the other waiters.
 
-        If ``announce_jobs`` ends the wait, return the job's size in bytes, which the caller can't look up
+        If ``wake_for_incoming_jobs`` ends the wait, return the job's size in bytes, which the caller can't look up
         because the job isn't stored yet. Otherwise, return None.
         """
         waiter = _JobWaiter()
@@ -113,7 +113,7 @@ class WorkerWaitQueue:
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
-                    while waiter.announced_bytes is None:
+                    while waiter.incoming_job_bytes is None:
                         waiter.wakeup.clear()
                         if waiter is not self._first_waiter:
                             await waiter.wakeup.wait()
@@ -126,9 +126,9 @@ class WorkerWaitQueue:
             self._waiters.pop(waiter, None)
 
             # Wake the waiter that is now first, unless it is already watching the job queue.
-            if (first := self._first_waiter) is not None and first.wakeup not in self._watcher_wakeups:
+            if (first := self._first_waiter) is not None and first.wakeup not in self._change_events:
                 first.wakeup.set()
-        return waiter.announced_bytes
+        return waiter.incoming_job_bytes
 
     @property
     def _first_waiter(self) -> _JobWaiter | None:
@@ -155,11 +155,11 @@ class WorkerWaitQueue:
         timer = asyncio.get_running_loop().call_later(min(timeout_s, _CLOCK_CHECK_INTERVAL_S), event.set)
         # Like a request that waits for a lock, this watcher doesn't count towards the limit on watches.
         hub.limit_exempt_watcher_count += 1
-        self._watcher_wakeups[event] = None
+        self._change_events[event] = None
         try:
             await event.wait()
         finally:
-            del self._watcher_wakeups[event]
+            del self._change_events[event]
             hub.limit_exempt_watcher_count -= 1
             timer.cancel()
             hub.remove(watcher)

@@ -92,4 +92,6 @@ class AccountSyncBarrier:
     def _has_reached_version(self, version: int) -> bool:
         # A node of the home cluster has queried itself, and had to catch up in order to respond.
         table = self._shard_locator.table
-        return self._shard_locator.is_home or (table is not None and table.accounts_version >= version)
+        return self._shard_locator.is_home_cluster or (
+            table is not None and table.accounts_version >= version
+        )

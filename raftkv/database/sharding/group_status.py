@@ -22,8 +22,12 @@ from raftkv.errors import InvalidMoveStep, RaftkvError
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import encode
 from raftkv.state_machine.commands.steps import ShardingStep
-from raftkv.state_machine.engine.sharding.owners import ShardOwner, ShardOwnerTable, plan_shard_confirmation
-from raftkv.state_machine.engine.shards import GroupShardState, GroupStatus
+from raftkv.state_machine.engine.sharding.owners import (
+    ShardOwnership,
+    ShardOwnerTable,
+    plan_shard_for_joining_group,
+)
+from raftkv.state_machine.engine.shards import GroupMembershipStatus, GroupShardState
 
 logger = get_logger(__name__)
 
@@ -99,7 +103,10 @@ async def apply_sharding_step_or_raise(
 
 
 async def save_shard_owners(
-    update_table: TableUpdater, base_table: ShardOwnerTable, owners: Mapping[int, ShardOwner], deadline: float
+    update_table: TableUpdater,
+    base_table: ShardOwnerTable,
+    owners: Mapping[int, ShardOwnership],
+    deadline: float,
 ) -> ShardOwnerTable:
     """Store ``owners``, which were derived from ``base_table``, and return the resulting table.
 
@@ -150,7 +157,7 @@ async def publish_table_and_accounts(
     return errors
 
 
-async def confirm_waiting_groups(
+async def try_confirm_waiting_groups(
     groups: GroupClients, reports: Mapping[str, GroupStateReport], update_table: TableUpdater, deadline: float
 ) -> list[str]:
     """Confirm the table's groups that aren't members yet, and tell them which shards they own.
@@ -194,7 +201,7 @@ async def _read_current_table(update_table: TableUpdater, deadline: float) -> Sh
 
 def _is_group_drained(table: ShardOwnerTable, name: str) -> bool:
     """Return whether a group is being removed, and has no shards left."""
-    return table.groups[name].is_leaving and name not in table.involved_groups()
+    return table.groups[name].is_leaving and name not in table.referenced_group_names()
 
 
 async def _send_confirmations(
@@ -210,7 +217,7 @@ async def _send_confirmations(
     for name in sorted(waiting_states, key=lambda name: name == table.home):
         shard_state = waiting_states[name]
         plans = (
-            plan_shard_confirmation(table.owners[shard], name, local_shard)
+            plan_shard_for_joining_group(table.owners[shard], name, local_shard)
             for shard, local_shard in enumerate(shard_state.local_shards)
         )
         # One byte per shard: its ``ShardStage`` in this group, such as SERVING.
@@ -218,7 +225,7 @@ async def _send_confirmations(
         # The group rejects this step if its membership has changed since its report.
         step = steps.ConfirmGroup(shard_state.membership.changed_revision, epochs, stages)
         [rejection_reason] = await apply_sharding_steps(
-            groups[name], table.home_incarnation, [step], deadline=deadline
+            groups[name], table.home_cluster_id, [step], deadline=deadline
         )
         if not rejection_reason:
             logger.info("Group confirmed", group=name)
@@ -227,14 +234,14 @@ async def _send_confirmations(
 def needs_confirmation(table: ShardOwnerTable, name: str, shard_state: GroupShardState) -> bool:
     """Return whether a group in the table awaits confirmation, or was added back after its removal."""
     status = shard_state.membership.status
-    return status is GroupStatus.WAITING or (
-        status is GroupStatus.REMOVED and not table.groups[name].is_leaving
+    return status is GroupMembershipStatus.WAITING or (
+        status is GroupMembershipStatus.REMOVED and not table.groups[name].is_leaving
     )
 
 
 def _plan_move_aborts(
     table: ShardOwnerTable, waiting_states: Mapping[str, GroupShardState]
-) -> dict[int, ShardOwner]:
+) -> dict[int, ShardOwnership]:
     """Return the owner updates that abort the shard moves out of the groups that await confirmation.
 
     They must be stored before those groups can be confirmed.
@@ -242,7 +249,7 @@ def _plan_move_aborts(
     updates = {}
     for name, shard_state in waiting_states.items():
         for shard, owner in enumerate(table.owners):
-            _, new_owner = plan_shard_confirmation(owner, name, shard_state.local_shards[shard])
+            _, new_owner = plan_shard_for_joining_group(owner, name, shard_state.local_shards[shard])
             if new_owner != owner:
                 updates[shard] = new_owner
     return updates
@@ -251,7 +258,7 @@ def _plan_move_aborts(
 # -- tasks of every group ----------------------------------------------------------------------------------
 
 
-async def announce_and_check_membership(
+async def announce_and_stop_if_evicted(
     table: ShardOwnerTable, local_name: str, groups: GroupClients, unpinned_groups: GroupClients
 ) -> None:
     """Announce the local group's addresses, and stop it serving if it no longer belongs to the store.
@@ -267,8 +274,8 @@ async def announce_and_check_membership(
     # This group's status according to the others. It stays None if they can't tell.
     status = None
 
-    def announce_to(group: GroupClient) -> Awaitable[GroupStatus]:
-        return group.report_incarnation(
+    def announce_to(group: GroupClient) -> Awaitable[GroupMembershipStatus]:
+        return group.announce_group(
             local_report.response.cluster_id,
             store_membership.home_incarnation,
             local_report.response.urls,
@@ -284,12 +291,12 @@ async def announce_and_check_membership(
     if status is None:
         calls = {other: announce_to(group) for other, group in unpinned_groups.items()}
         statuses, _ = await gather_group_calls(calls)
-        if GroupStatus.REPLACED in statuses.values():
-            status = GroupStatus.REPLACED
+        if GroupMembershipStatus.REPLACED in statuses.values():
+            status = GroupMembershipStatus.REPLACED
     deadline = background_rpc_deadline()
-    if status is GroupStatus.REPLACED:
-        await groups[local_name].fence_incarnation(local_report.response.cluster_id, deadline=deadline)
-    elif status is GroupStatus.REMOVED:
+    if status is GroupMembershipStatus.REPLACED:
+        await groups[local_name].fence_cluster(local_report.response.cluster_id, deadline=deadline)
+    elif status is GroupMembershipStatus.REMOVED:
         await apply_sharding_step_or_raise(
             groups[local_name],
             store_membership.home_incarnation,

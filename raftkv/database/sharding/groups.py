@@ -27,12 +27,12 @@ from raftkv.state_machine.commands.operations import Compare, CompareOperator, C
 from raftkv.state_machine.commands.steps import FenceGroup, FreezeShard, ImportShardChunk
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.sharding import copying
-from raftkv.state_machine.engine.sharding.owners import TABLE_KEY, ShardOwnerTable
+from raftkv.state_machine.engine.sharding.owners import OWNER_TABLE_KEY, ShardOwnerTable
 from raftkv.state_machine.engine.sharding.pins import ShardPinSummary, collect_pins
-from raftkv.state_machine.engine.shards import GroupShardState, GroupStatus
+from raftkv.state_machine.engine.shards import GroupMembershipStatus, GroupShardState
 from raftkv.state_machine.store.history import CompactedError
 from raftkv.state_machine.store.lease import MIN_ID
-from raftkv.state_machine.store.row import ACCOUNTS_PREFIX, FIRST_KEY, Item
+from raftkv.state_machine.store.row import ACCOUNTS_PREFIX, FIRST_CLIENT_KEY, Item
 from raftkv.state_machine.store.store import Store, prefix_end
 
 logger = get_logger(__name__)
@@ -98,7 +98,7 @@ class GroupRpcHandler:
 
     def __init__(self, host: ShardAdminHost, machine: KvMachine, change_table: TableUpdater) -> None:
         self._host = host
-        self._change_table = change_table
+        self._update_table = change_table
         self._machine = machine
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
@@ -111,7 +111,7 @@ class GroupRpcHandler:
             await self._host.node_interface.read_barrier(deadline)
         try:
             return await handler(self, *arguments, deadline=deadline)
-        except (copying.ShardNotFrozenError, copying.ShardPinnedError, CompactedError) as error:
+        except (copying.ShardNotFrozenError, copying.ShardPinnedByLeaseError, CompactedError) as error:
             raise InvalidMoveStep(str(error)) from None
         except (TypeError, ValueError) as error:
             raise BadRequest(f"{method}: {error}") from None
@@ -138,7 +138,7 @@ class GroupRpcHandler:
 
     async def is_empty(self, *, deadline: float) -> bool:
         """Return whether the group has neither client keys nor leases."""
-        first_row = next(self._machine.store.iter_rows(FIRST_KEY, None), None)
+        first_row = next(self._machine.store.iter_rows(FIRST_CLIENT_KEY, None), None)
         if first_row is not None:
             return False
         before_first_lease_id = MIN_ID - 1
@@ -206,7 +206,7 @@ class GroupRpcHandler:
         """Stop serving the shards in ``shard_epochs``, a list of (shard, sequence number of its move).
 
         To save round trips, return the first results of ``read_changes`` (from the cursor ``since``) and of
-        ``read_metadata``. Raises ``InvalidMoveStep`` if another group might be serving one of the shards.
+        ``read_shard_metadata``. Raises ``InvalidMoveStep`` if another group might be serving one of the shards.
         """
         await self.apply_steps(
             home_incarnation,
@@ -218,7 +218,7 @@ class GroupRpcHandler:
         metadata = copying.read_metadata_page(self._machine, dict(shard_epochs), copy_started_at_ms)
         return copying.read_changed_rows(self._machine, shards, since), metadata
 
-    async def read_metadata(
+    async def read_shard_metadata(
         self,
         shard_epochs: Sequence[tuple[int, int]],
         copy_started_at_ms: int,
@@ -241,7 +241,7 @@ class GroupRpcHandler:
 
         Also return the next page's cursor, or None on the last page.
         """
-        return copying.read_leftover_keys(self._machine, frozenset(shards), after)
+        return copying.read_keys_to_delete(self._machine, frozenset(shards), after)
 
     # -- copies of the home cluster's table and accounts ---------------------------------------------------
 
@@ -253,11 +253,11 @@ class GroupRpcHandler:
         # If authentication is required because of a root token, this key may not have been written yet.
         if self._host.accounts.auth_required:
             values[AUTH_REQUIRED_KEY] = b""
-        return store.mod_revision(CHANGE_MARKER_KEY), list(values.items())
+        return store.get_mod_revision(CHANGE_MARKER_KEY), list(values.items())
 
     async def get_accounts_version(self, *, deadline: float) -> int:
         """Return the version of the accounts: the revision of a marker key that every change rewrites."""
-        return self._machine.store.mod_revision(CHANGE_MARKER_KEY)
+        return self._machine.store.get_mod_revision(CHANGE_MARKER_KEY)
 
     async def store_table_and_accounts(
         self, table: bytes, accounts: Sequence[tuple[bytes, bytes]] | None, /, *, deadline: float
@@ -285,7 +285,7 @@ class GroupRpcHandler:
         store = self._machine.store
         shard_state = self._machine.shards
         local_table = self._get_home_table_copy()
-        if shard_state is None or shard_state.membership.home_incarnation != table.home_incarnation:
+        if shard_state is None or shard_state.membership.home_incarnation != table.home_cluster_id:
             raise InvalidMoveStep("this cluster follows another home cluster")
         accounts_version = NO_COPY_VERSION if local_table is None else local_table.accounts_version
         changes: list[Put | Delete] = []
@@ -303,11 +303,13 @@ class GroupRpcHandler:
     ) -> bool:
         """Write the account changes in batches, then the table. Return False if another writer intervenes."""
         store = self._machine.store
-        expected_revisions = {key: store.mod_revision(key) for key in (TABLE_KEY, CHANGE_MARKER_KEY)}
+        expected_revisions = {
+            key: store.get_mod_revision(key) for key in (OWNER_TABLE_KEY, CHANGE_MARKER_KEY)
+        }
         commands: list[list[Put | Delete]] = [
             [*batch, Put(CHANGE_MARKER_KEY, b"")] for batch in _split_into_batches(account_changes)
         ]
-        commands.append([Put(TABLE_KEY, table.encode())])
+        commands.append([Put(OWNER_TABLE_KEY, table.encode())])
         for operations in commands:
             conditions = [
                 Compare(key, CompareTarget.MOD_REVISION, CompareOperator.EQUAL, revision)
@@ -328,20 +330,20 @@ class GroupRpcHandler:
         is_current = (
             table is not None
             and shard_state is not None
-            and table.home_incarnation == shard_state.membership.home_incarnation
+            and table.home_cluster_id == shard_state.membership.home_incarnation
         )
         return table if is_current else None
 
-    async def fence_incarnation(self, incarnation: str, /, *, deadline: float) -> None:
+    async def fence_cluster(self, incarnation: str, /, *, deadline: float) -> None:
         """Permanently stop serving if ``incarnation``, the id of a replaced cluster, is this cluster's id."""
         if incarnation == self._host.node_interface.cluster_id:
             # Any cluster may send a ``FenceGroup`` step, so the home cluster's id is left empty.
             await self.apply_steps("", [encode(FenceGroup())], deadline=deadline)
             logger.error("Group was replaced by a restored one, and no longer serves clients. Stop its nodes")
 
-    async def report_incarnation(
+    async def announce_group(
         self, incarnation: str, home_incarnation: str, urls: Sequence[str], /, *, deadline: float
-    ) -> GroupStatus:
+    ) -> GroupMembershipStatus:
         """Handle another group's periodic report, and return that group's status.
 
         The group sends its own cluster id, that of its home cluster, and its addresses.
@@ -356,16 +358,16 @@ class GroupRpcHandler:
             # store was restored, so other groups now own its shards.
             follows_replaced_home = home_incarnation in table.fenced_incarnations
             if was_replaced or follows_replaced_home:
-                return GroupStatus.REPLACED
+                return GroupMembershipStatus.REPLACED
         sharding.require_store_membership()
 
         # Only the home cluster can tell that the sender was removed, and only it records addresses.
-        if table is None or not sharding.is_home:
-            return GroupStatus.MEMBER
+        if table is None or not sharding.is_home_cluster:
+            return GroupMembershipStatus.MEMBER
         if table.find_group_name(incarnation) is None:
-            return GroupStatus.REMOVED
-        await self._change_table(lambda current: current.with_group_urls(incarnation, urls), deadline)
-        return GroupStatus.MEMBER
+            return GroupMembershipStatus.REMOVED
+        await self._update_table(lambda current: current.with_group_urls(incarnation, urls), deadline)
+        return GroupMembershipStatus.MEMBER
 
 
 # The callable methods, by wire name. These names are part of the protocol: never change them.
@@ -379,13 +381,13 @@ _RPC_METHODS: dict[str, Callable[..., Awaitable[Any]]] = {
     "rows": GroupRpcHandler.read_rows,
     "changes": GroupRpcHandler.read_changes,
     "freeze": GroupRpcHandler.freeze_shards,
-    "rest": GroupRpcHandler.read_metadata,
+    "rest": GroupRpcHandler.read_shard_metadata,
     "left": GroupRpcHandler.list_leftover_keys,
     "accounts": GroupRpcHandler.get_accounts,
     "accounts_version": GroupRpcHandler.get_accounts_version,
     "keep": GroupRpcHandler.store_table_and_accounts,
-    "report": GroupRpcHandler.report_incarnation,
-    "fence": GroupRpcHandler.fence_incarnation,
+    "report": GroupRpcHandler.announce_group,
+    "fence": GroupRpcHandler.fence_cluster,
 }
 _WIRE_NAMES = {method: name for name, method in _RPC_METHODS.items()}
 _METHODS_ORDERED_BY_LOG = (GroupRpcHandler.apply_steps, GroupRpcHandler.freeze_shards)
@@ -436,13 +438,13 @@ class GroupClient:
     read_rows = _make_rpc_stub(GroupRpcHandler.read_rows, copying.ShardRowChunk._make)
     read_changes = _make_rpc_stub(GroupRpcHandler.read_changes, copying.ShardRowChunk._make)
     freeze_shards = _make_rpc_stub(GroupRpcHandler.freeze_shards, _decode_freeze_result)
-    read_metadata = _make_rpc_stub(GroupRpcHandler.read_metadata, copying.ShardMetadataPage._make)
+    read_shard_metadata = _make_rpc_stub(GroupRpcHandler.read_shard_metadata, copying.ShardMetadataPage._make)
     list_leftover_keys = _make_rpc_stub(GroupRpcHandler.list_leftover_keys)
     get_accounts = _make_rpc_stub(GroupRpcHandler.get_accounts)
     get_accounts_version = _make_rpc_stub(GroupRpcHandler.get_accounts_version)
     store_table_and_accounts = _make_rpc_stub(GroupRpcHandler.store_table_and_accounts)
-    report_incarnation = _make_rpc_stub(GroupRpcHandler.report_incarnation, GroupStatus)
-    fence_incarnation = _make_rpc_stub(GroupRpcHandler.fence_incarnation)
+    announce_group = _make_rpc_stub(GroupRpcHandler.announce_group, GroupMembershipStatus)
+    fence_cluster = _make_rpc_stub(GroupRpcHandler.fence_cluster)
 
 
 def _read_account_items(store: Store) -> Sequence[tuple[bytes, Item]]:

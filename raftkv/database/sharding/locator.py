@@ -34,11 +34,11 @@ from raftkv.state_machine.commands.commands import (
     RevokeLease,
 )
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.sharding.owners import TABLE_KEY, GroupIdentity, ShardOwnerTable
+from raftkv.state_machine.engine.sharding.owners import OWNER_TABLE_KEY, GroupIdentity, ShardOwnerTable
 from raftkv.state_machine.engine.shards import (
     CrossShardError,
+    GroupMembershipStatus,
     GroupShardState,
-    GroupStatus,
     shard_of_range,
 )
 from raftkv.state_machine.store.locks import shard_of_stored_key
@@ -99,7 +99,7 @@ class ShardVisibility(NamedTuple):
     """
 
     # One byte per shard, which is non-zero if this group serves the shard. Empty if the store isn't sharded.
-    serving: bytes
+    served_shard_flags: bytes
     # Whether the group stores keys that it doesn't serve; see ``make_hidden_key_filter``.
     has_hidden_keys: bool
 
@@ -145,16 +145,16 @@ class ShardLocator:
     def __init__(self, machine: KvMachine, cluster_id: str = "") -> None:
         self._machine = machine
         self._cluster_id = cluster_id
-        self._store = machine.store
+        self._kv_store = machine.store
         # Returns a client for each group, by name. Until the node's ``Database`` sets it, there are none.
         self.get_group_clients: Callable[[], Mapping[str, _GroupStateClient]] = lambda: {}
-        # The row (the stored value and metadata) from which the cached ``_table`` was decoded.
-        self._table_row: bytes | None = None
-        self._table: ShardOwnerTable | None = None
+        # The row (the stored value and metadata) from which the cached ``_cached_table`` was decoded.
+        self._cached_table_row: bytes | None = None
+        self._cached_table: ShardOwnerTable | None = None
         self.load_tracker = ShardLoadTracker(machine.store)
 
     @property
-    def shards(self) -> GroupShardState | None:
+    def local_shard_state(self) -> GroupShardState | None:
         """The local group's shard state, or None if this node considers the store unsharded.
 
         On a lagging node, None may be outdated: check again after a read barrier or a write.
@@ -164,35 +164,37 @@ class ShardLocator:
     @property
     def table(self) -> ShardOwnerTable | None:
         """This node's copy of the shard table, or None if it has none."""
-        row = self._store.get_row(TABLE_KEY)
-        if row is not self._table_row:
-            self._table_row = row
-            self._table = None
-            if (item := self._store.get(TABLE_KEY)) is not None:
+        row = self._kv_store.get_row(OWNER_TABLE_KEY)
+        if row is not self._cached_table_row:
+            self._cached_table_row = row
+            self._cached_table = None
+            if (item := self._kv_store.get(OWNER_TABLE_KEY)) is not None:
                 table = ShardOwnerTable.decode(item.value)
                 # In the home cluster, the stored version is 0, and the key's revision serves as the version.
-                self._table = table._replace(version=table.version or item.mod_revision)
-        return self._table
+                self._cached_table = table._replace(version=table.version or item.mod_revision)
+        return self._cached_table
 
     @property
-    def is_home(self) -> bool:
+    def is_home_cluster(self) -> bool:
         """Whether the local group is the home cluster, which maintains the shard table."""
         table = self.table
-        shard_state = self.shards
+        shard_state = self.local_shard_state
         return table is not None and shard_state is not None and table.home == shard_state.group_name
 
     @property
     def identity(self) -> GroupIdentity:
         """The identity of this group. An unsharded cluster has only a cluster id."""
-        if self.shards is None:
+        if self.local_shard_state is None:
             return GroupIdentity(store="", group="", incarnation=self._cluster_id)
-        membership = self.shards.membership
+        membership = self.local_shard_state.membership
         return GroupIdentity(membership.store_id, membership.group_id, self._cluster_id)
 
     @property
-    def visibility(self) -> ShardVisibility:
+    def shard_visibility(self) -> ShardVisibility:
         return ShardVisibility(
-            serving=b"" if self.shards is None else self.shards.served_shard_flags,
+            served_shard_flags=b""
+            if self.local_shard_state is None
+            else self.local_shard_state.served_shard_flags,
             has_hidden_keys=self.make_hidden_key_filter() is not None,
         )
 
@@ -202,16 +204,19 @@ class ShardLocator:
 
         That is true of members, which receive updates, and of a home cluster that awaits confirmation.
         """
-        shard_state = self.shards
+        shard_state = self.local_shard_state
         if shard_state is None or shard_state.is_member:
             return True
-        return self.is_home and shard_state.membership.status is GroupStatus.WAITING
+        return self.is_home_cluster and shard_state.membership.status is GroupMembershipStatus.WAITING
 
     @property
     def has_left_store(self) -> bool:
         """Whether this group was removed or replaced."""
-        state = self.shards
-        return state is not None and state.membership.status in (GroupStatus.REMOVED, GroupStatus.REPLACED)
+        state = self.local_shard_state
+        return state is not None and state.membership.status in (
+            GroupMembershipStatus.REMOVED,
+            GroupMembershipStatus.REPLACED,
+        )
 
     def is_current_or_replaced_group(self, cluster_id: str) -> bool:
         """Return whether ``cluster_id`` is a group of the store, or was one until a restore replaced it."""
@@ -223,12 +228,12 @@ class ShardLocator:
 
     def require_store_membership(self) -> None:
         """Raise ``GroupNotInStore`` unless this group may serve clients."""
-        shard_state = self.shards
+        shard_state = self.local_shard_state
         if shard_state is not None and not shard_state.is_member:
             extra: dict[str, object] = {"group_status": shard_state.membership.status.name.lower()}
             raise GroupNotInStore(shard_state.format_non_member_reason(), retry_after_ms=1000, extra=extra)
 
-    def require_sender_in_store(self, sender: GroupIdentity) -> None:
+    def require_sender_in_same_store(self, sender: GroupIdentity) -> None:
         """Raise ``GroupNotInStore`` unless both this group and ``sender`` are members of the same store."""
         self.require_store_membership()
         table = self.table
@@ -248,7 +253,7 @@ class ShardLocator:
 
     def require_local_shard(self, shard: int | None) -> None:
         """Check that this group serves ``shard``. None, for data that is in no shard, always passes."""
-        shard_state = self.shards
+        shard_state = self.local_shard_state
         if shard_state is not None and shard is not None and not shard_state.served_shard_flags[shard]:
             raise self.make_moved_error(shard)
 
@@ -268,7 +273,7 @@ class ShardLocator:
 
         Raises ``ShardMoved`` if the range is within a single shard that this group doesn't serve.
         """
-        if self.shards is None:
+        if self.local_shard_state is None:
             return False
         try:
             self.require_local_shard(shard_of_range(start, end))
@@ -281,18 +286,18 @@ class ShardLocator:
 
         Raises ``CrossShard`` if the range spans several shards.
         """
-        shard = None if self.shards is None else _require_single_shard(start, end)
+        shard = None if self.local_shard_state is None else _require_single_shard(start, end)
         self.require_local_shard(shard)
         return shard
 
     def admit_command(self, command: RequestCommand) -> None:
         """Check a command like ``require_local_command``, and count it in the shard's load."""
-        if self.shards is None:
+        if self.local_shard_state is None:
             return
 
         # Each operation of a batch is checked when it is applied.
         if isinstance(command, BatchCommand):
-            self._record_batch_load(self.shards, command.commands)
+            self._record_batch_load(self.local_shard_state, command.commands)
         elif (shard := self.require_local_command(command)) is not None:
             self.load_tracker.request_counts[shard] += 1
 
@@ -301,13 +306,13 @@ class ShardLocator:
 
         Raises ``CrossShard`` if the command spans several shards.
         """
-        if self.shards is None:
+        if self.local_shard_state is None:
             return None
         try:
-            shard = self.shards.shard_of_command(command)
+            shard = self.local_shard_state.shard_of_command(command)
         except CrossShardError as error:
             raise CrossShard(str(error)) from None
-        if shard is None and isinstance(command, KeepAlive | RevokeLease) and not self.is_home:
+        if shard is None and isinstance(command, KeepAlive | RevokeLease) and not self.is_home_cluster:
             raise ShardMoved(
                 f"lease {command.lease} predates sharding: only the home cluster has such leases"
             )
@@ -333,11 +338,11 @@ class ShardLocator:
             raise
 
     def require_local_lease(self, lease: int) -> None:
-        if self.shards is not None:
-            self.require_local_shard(self.shards.shard_of_lease(lease))
+        if self.local_shard_state is not None:
+            self.require_local_shard(self.local_shard_state.shard_of_lease(lease))
 
     def make_moved_error(self, shard: int) -> ShardMoved:
-        shard_state = self.shards
+        shard_state = self.local_shard_state
         assert shard_state is not None
         error = ShardMoved(shard_state.format_not_served_reason(shard), retry_after_ms=10)
         error.shard = shard
@@ -348,14 +353,14 @@ class ShardLocator:
 
         A revision of 0 is returned unchanged. Raises ``RevisionCompacted`` if the revision is too old.
         """
-        if self.shards is None or not revision:
+        if self.local_shard_state is None or not revision:
             return revision
         shard = self.require_local_range(start, end)
         if shard is None:
             return revision
-        local_revision = self.shards.to_local_revision(shard, revision)
+        local_revision = self.local_shard_state.to_local_revision(shard, revision)
         if local_revision is None:
-            oldest = self.shards.local_shards[shard].arrival_revision
+            oldest = self.local_shard_state.local_shards[shard].arrival_revision
             detail = (
                 f"revision {revision} is from before the shard moved; the oldest that can be read is {oldest}"
             )
@@ -364,14 +369,14 @@ class ShardLocator:
 
     def shard_arrival_revision(self, start: bytes, end: bytes | None) -> int:
         """Return the revision at which a range's shard arrived in this group, or 0 if it was always here."""
-        if self.shards is None:
+        if self.local_shard_state is None:
             return 0
         shard = _require_single_shard(start, end)
-        return 0 if shard is None else self.shards.local_shards[shard].arrival_revision
+        return 0 if shard is None else self.local_shard_state.local_shards[shard].arrival_revision
 
     def make_ownership_check(self, start: bytes, end: bytes | None) -> Callable[[], None]:
         """Return a check that raises ``ShardMoved`` once the range's shard has left, even if it is back."""
-        if self.shards is None:
+        if self.local_shard_state is None:
             return self._require_unsharded
         shard = _require_single_shard(start, end)
         arrival_revision = self.shard_arrival_revision(start, end)
@@ -384,28 +389,28 @@ class ShardLocator:
         return require_shard_never_left
 
     def _require_unsharded(self) -> None:
-        if self.shards is not None:
+        if self.local_shard_state is not None:
             raise ShardMoved("the store was sharded during this read: repeat it", retry_after_ms=10)
 
-    def shard_frozen_revision(self, start: bytes, end: bytes | None) -> int | None:
+    def shard_departure_revision(self, start: bytes, end: bytes | None) -> int | None:
         """Return the revision at which this group stopped serving a range's shard.
 
         Return None if the group still serves the range, and 0 if the revision is unknown.
         """
-        if self.shards is None:
+        if self.local_shard_state is None:
             return None
         shard = _require_single_shard(start, end)
-        if shard is None or self.shards.served_shard_flags[shard]:
+        if shard is None or self.local_shard_state.served_shard_flags[shard]:
             return None
-        return self.shards.local_shards[shard].frozen_revision
+        return self.local_shard_state.local_shards[shard].frozen_revision
 
     def make_hidden_key_filter(self) -> Callable[[bytes], bool] | None:
         """Return a predicate for the keys that this group stores but doesn't serve, due to a shard move.
 
         Return None if there are no such keys.
         """
-        shard_state = self.shards
-        if shard_state is None or not _stores_unserved_keys(shard_state):
+        shard_state = self.local_shard_state
+        if shard_state is None or not _may_have_hidden_keys(shard_state):
             return None
         served_shard_flags = shard_state.served_shard_flags
 
@@ -416,7 +421,7 @@ class ShardLocator:
         return is_hidden
 
 
-def _stores_unserved_keys(shard_state: GroupShardState) -> bool:
+def _may_have_hidden_keys(shard_state: GroupShardState) -> bool:
     """Return whether this node may hold keys of a shard that its group doesn't serve."""
     for local_shard, is_serving in zip(shard_state.local_shards, shard_state.served_shard_flags, strict=True):
         # The keys are left over from an earlier move, or are the first chunks of an incoming copy.

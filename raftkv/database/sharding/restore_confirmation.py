@@ -7,7 +7,7 @@ has entered that id in the table (docs/decisions/48-identity-of-groups.md). The 
 - Probe all groups. Nothing changes unless they all respond and are consistent with each other.
 - Attach them to this home cluster, so that they accept only its commands.
 - With ``--replace``, fence the replaced clusters, so that they never serve again.
-- Write the new table in one update, on which ``group_status.confirm_waiting_groups`` then acts.
+- Write the new table in one update, on which ``group_status.try_confirm_waiting_groups`` then acts.
 
 After a failure partway through, repeating the command resumes it.
 """
@@ -35,11 +35,11 @@ from raftkv.state_machine.engine.restore import choose_unused_revision
 from raftkv.state_machine.engine.sharding.owners import (
     GroupEntry,
     GroupIdentity,
-    ShardOwner,
+    ShardOwnership,
     ShardOwnerTable,
-    recover_owner,
+    recover_ownership_after_restore,
 )
-from raftkv.state_machine.engine.shards import GroupMembership, GroupStatus
+from raftkv.state_machine.engine.shards import GroupMembership, GroupMembershipStatus
 
 logger = get_logger(__name__)
 
@@ -48,7 +48,7 @@ GroupConnector = Callable[[Sequence[str], GroupIdentity | None], GroupClient]
 
 _Urls = tuple[str, ...]
 
-# The ``membership.home_incarnation`` of a restored group.
+# The ``membership.home_cluster_id`` of a restored group.
 _NO_HOME_CLUSTER = ""
 
 # The fraction of the remaining time allowed for calls to clusters that may no longer exist.
@@ -62,18 +62,23 @@ class DiscoveredCluster(NamedTuple):
     urls: tuple[str, ...]
     state: GroupStateResponse
     # Both are None if the cluster isn't a group of a sharded store.
-    membership: GroupMembership | None
+    group_membership: GroupMembership | None
     table: ShardOwnerTable | None
     # Whether the cluster isn't a group, and has no keys or leases.
     is_empty: bool
 
     @property
-    def is_store_member(self) -> bool:
-        return self.membership is not None and self.membership.status is GroupStatus.MEMBER
+    def is_active_group(self) -> bool:
+        return (
+            self.group_membership is not None and self.group_membership.status is GroupMembershipStatus.MEMBER
+        )
 
     @property
     def is_removed(self) -> bool:
-        return self.membership is not None and self.membership.status is GroupStatus.REMOVED
+        return (
+            self.group_membership is not None
+            and self.group_membership.status is GroupMembershipStatus.REMOVED
+        )
 
 
 class RestoreConfirmationResult(NamedTuple):
@@ -106,7 +111,7 @@ async def _fetch_cluster_details(
     urls = tuple(state.urls or fallback_urls)
     if shards is None:
         is_empty = await client.is_empty(deadline=deadline)
-        return DiscoveredCluster(client, urls, state, membership=None, table=None, is_empty=is_empty)
+        return DiscoveredCluster(client, urls, state, group_membership=None, table=None, is_empty=is_empty)
     encoded_table = await client.get_shard_table(deadline=deadline)
     return DiscoveredCluster(
         client,
@@ -161,7 +166,7 @@ class RestoreConfirmer:
         self._ancestor_cluster_ids = ancestor_cluster_ids
         self._replaces_old_groups = replace
 
-    async def commit_new_table(
+    async def confirm_restore(
         self, addresses: Mapping[str, Sequence[str]], deadline: float
     ) -> RestoreConfirmationResult:
         """Enter the restored clusters in the table. Raises ``ChangeRefused`` if they don't form a store.
@@ -182,7 +187,7 @@ class RestoreConfirmer:
             if old_table.find_group_name(cluster.state.cluster_id) != name
         ]
         if not restored_groups:
-            if all(cluster.is_store_member for cluster in clusters.values()):
+            if all(cluster.is_active_group for cluster in clusters.values()):
                 raise ChangeRefused(
                     "all groups are serving, so there is nothing to confirm. If a restored one is elsewhere, "
                     "name it with --group NAME=URLS"
@@ -192,9 +197,9 @@ class RestoreConfirmer:
         if not self._replaces_old_groups:
             _require_all_groups_restored(clusters, restored_groups)
         try:
-            reports = await self._make_clusters_follow_home(old_table, clusters, deadline)
+            reports = await self._attach_to_home_cluster(old_table, clusters, deadline)
             if self._replaces_old_groups:
-                await self._fence_old_incarnations(old_table, restored_groups, deadline)
+                await self._fence_replaced_clusters(old_table, restored_groups, deadline)
             new_table = await self._change_table(
                 lambda current: self._build_new_table(current, old_table, clusters, reports), deadline
             )
@@ -223,7 +228,7 @@ class RestoreConfirmer:
         """
         table = home.table
         # A restored home cluster has no table, or a table that still has its previous cluster id.
-        is_home_restored = home.table is None or home.table.home_incarnation != home.state.cluster_id
+        is_home_restored = home.table is None or home.table.home_cluster_id != home.state.cluster_id
         replaces_old_home = is_home_restored and self._replaces_old_groups
         forms_separate_store = is_home_restored and not self._replaces_old_groups
         prober = _ClusterProber(self._connect)
@@ -258,7 +263,9 @@ class RestoreConfirmer:
         """Return this store's latest table, preferring those of running groups to those from backups."""
         # A group's id is its original cluster id. If this cluster's backup predates sharding, it has no group
         # id, so any of its ancestors may have become the home cluster.
-        home_group_ids = self._ancestor_cluster_ids if home.membership is None else [home.membership.group_id]
+        home_group_ids = (
+            self._ancestor_cluster_ids if home.group_membership is None else [home.group_membership.group_id]
+        )
         ranked_tables = []
         for cluster in (home, *others):
             table = cluster.table
@@ -266,10 +273,10 @@ class RestoreConfirmer:
                 continue
             belongs_to_this_store = (
                 table.groups[table.home].id in home_group_ids
-                or table.home_incarnation in self._ancestor_cluster_ids
+                or table.home_cluster_id in self._ancestor_cluster_ids
             )
             if belongs_to_this_store:
-                rank = (cluster.is_store_member, table.version)
+                rank = (cluster.is_active_group, table.version)
                 ranked_tables.append((rank, table))
         if not ranked_tables:
             return None
@@ -288,10 +295,10 @@ class RestoreConfirmer:
         self, old_table: ShardOwnerTable, name: str, cluster: DiscoveredCluster, home_cluster_id: str
     ) -> str | None:
         """Return why ``cluster`` can't serve as the group ``name``, or None if it can."""
-        membership = cluster.membership
+        membership = cluster.group_membership
         table_entry = old_table.groups.get(name)
         cluster_id = cluster.state.cluster_id
-        is_marked_replaced = membership is not None and membership.status is GroupStatus.REPLACED
+        is_marked_replaced = membership is not None and membership.status is GroupMembershipStatus.REPLACED
         if cluster_id in old_table.fenced_incarnations or is_marked_replaced:
             return "was permanently replaced. Restore it again"
         if membership is None:
@@ -314,7 +321,7 @@ class RestoreConfirmer:
             return f"is not group {name} of this store"
 
         has_other_home = membership.home_incarnation not in (_NO_HOME_CLUSTER, home_cluster_id)
-        can_be_attached = membership.status is GroupStatus.WAITING and not has_other_home
+        can_be_attached = membership.status is GroupMembershipStatus.WAITING and not has_other_home
         is_already_in_table = old_table.find_group_name(cluster_id) == name
         if can_be_attached or is_already_in_table:
             return None
@@ -326,7 +333,7 @@ class RestoreConfirmer:
         """Return the old store's id if it is replaced. A separate store takes its home cluster's id."""
         return old_table.store_id if self._replaces_old_groups else clusters[old_table.home].state.cluster_id
 
-    async def _make_clusters_follow_home(
+    async def _attach_to_home_cluster(
         self, old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster], deadline: float
     ) -> dict[str, GroupStateReport]:
         """Attach all clusters to this home cluster, and return their state reports.
@@ -338,15 +345,17 @@ class RestoreConfirmer:
         store_id = self._choose_store_id(old_table, clusters)
         # The revision that the clusters skip ahead to, past any that clients may remember from an old group.
         start_revision = max(cluster.state.restored_revision for cluster in clusters.values())
-        if any(cluster.membership is None for name, cluster in clusters.items() if name != old_table.home):
+        if any(
+            cluster.group_membership is None for name, cluster in clusters.items() if name != old_table.home
+        ):
             # An empty cluster starts at an unused revision, as it would after a restore. A table's version is
             # a revision of the home cluster, so it counts as used.
             start_revision = choose_unused_revision(max(start_revision, old_table.version), time.time())
         for name, cluster in clusters.items():
             step: ShardingStep
-            if cluster.membership is not None:
+            if cluster.group_membership is not None:
                 step = steps.SwitchHomeCluster(
-                    store_id, former=cluster.membership.home_incarnation, revision=start_revision
+                    store_id, former=cluster.group_membership.home_incarnation, revision=start_revision
                 )
             elif name == old_table.home:
                 # This cluster was restored from a backup that predates sharding.
@@ -387,7 +396,7 @@ class RestoreConfirmer:
         if current_ids == _collect_cluster_ids(groups):
             # A concurrent run of the same command has already stored this table.
             return current_table
-        is_home_restored = current_table.home_incarnation != home_cluster_id
+        is_home_restored = current_table.home_cluster_id != home_cluster_id
         if not is_home_restored and current_ids != _collect_cluster_ids(validated_table.groups):
             raise ChangeRefused("the groups were changed concurrently")
 
@@ -409,7 +418,7 @@ class RestoreConfirmer:
             fenced_incarnations=fenced_ids,
         )
 
-    async def _fence_old_incarnations(
+    async def _fence_replaced_clusters(
         self, old_table: ShardOwnerTable, restored_groups: Sequence[str], deadline: float
     ) -> None:
         """Fence the replaced clusters that respond, so that they permanently stop serving.
@@ -422,7 +431,7 @@ class RestoreConfirmer:
         }
         _, errors = await gather_group_calls(
             {
-                name: self._connect(old_table.groups[name].urls, identity).fence_incarnation(
+                name: self._connect(old_table.groups[name].urls, identity).fence_cluster(
                     identity.incarnation, deadline=probe_deadline
                 )
                 for name, identity in old_identities.items()
@@ -469,7 +478,9 @@ def _list_fenced_cluster_ids(
 
     # A previous home cluster is in no table if its confirmation was interrupted, but its groups name it.
     old_ids |= {
-        cluster.membership.home_incarnation for cluster in clusters.values() if cluster.membership is not None
+        cluster.group_membership.home_incarnation
+        for cluster in clusters.values()
+        if cluster.group_membership is not None
     }
     old_ids.discard(_NO_HOME_CLUSTER)
     new_ids = {cluster.state.cluster_id for cluster in clusters.values()}
@@ -479,12 +490,14 @@ def _list_fenced_cluster_ids(
 
 def _recover_shard_owners(
     old_table: ShardOwnerTable, reports: Mapping[str, GroupStateReport]
-) -> list[ShardOwner]:
+) -> list[ShardOwnership]:
     running_groups = [name for name, report in reports.items() if report.shard_state.is_member]
     owners = []
     for shard, old_owner in enumerate(old_table.owners):
         state_by_group = {name: report.shard_state.local_shards[shard] for name, report in reports.items()}
-        owners.append(recover_owner(old_owner, old_table.home, state_by_group, running_groups))
+        owners.append(
+            recover_ownership_after_restore(old_owner, old_table.home, state_by_group, running_groups)
+        )
     return owners
 
 
@@ -496,7 +509,7 @@ def _compute_probe_deadline(deadline: float) -> float:
 
 def _require_home_cluster(home: DiscoveredCluster, addresses: Mapping[str, Sequence[str]]) -> None:
     """Raise ``NotFound`` or ``ChangeRefused`` unless this cluster can act as the home cluster."""
-    membership = home.membership
+    membership = home.group_membership
     table = home.table
     if membership is None:
         if not addresses:
@@ -551,7 +564,7 @@ def _require_all_groups_restored(
             f"{', '.join(running)} of the running store. To replace the old groups permanently, add "
             "--replace. For a separate store, restore all groups, and name them with --group NAME=URLS"
         )
-    if unsharded := [name for name, cluster in clusters.items() if cluster.membership is None]:
+    if unsharded := [name for name, cluster in clusters.items() if cluster.group_membership is None]:
         raise ChangeRefused(
             f"nothing was changed: the cluster for {unsharded[0]} was not restored from a backup of "
             "this store. To use it anyway, add --replace"

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from raftkv.database.large_requests import yield_to_event_loop
 from raftkv.state_machine.store.locks import shard_of_stored_key
 from raftkv.state_machine.store.ring import SHARDS
-from raftkv.state_machine.store.row import FIRST_KEY
+from raftkv.state_machine.store.row import FIRST_CLIENT_KEY
 from raftkv.state_machine.store.store import Store
 
 # Keys to scan before yielding to the event loop. This takes about a millisecond.
@@ -71,7 +71,7 @@ class ShardLoadTracker:
     async def _scan_shard_sizes(self) -> None:
         key_counts = [0] * SHARDS
         sizes_bytes = [0] * SHARDS
-        next_start: bytes | None = FIRST_KEY
+        next_start: bytes | None = FIRST_CLIENT_KEY
         while next_start is not None:
             # ``next_start`` stays None if the batch is empty, which ends the scan.
             start, next_start = next_start, None

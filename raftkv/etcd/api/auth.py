@@ -14,7 +14,7 @@ from base64 import b64decode
 from collections.abc import Callable
 from contextlib import suppress
 
-from raftkv.database.auth.account_rows import Role, User, is_valid_name
+from raftkv.database.auth.account_rows import Role, User, is_valid_account_name
 from raftkv.database.auth.accounts import ROOT, AccountStore
 from raftkv.database.auth.passwords import MAX_PASSWORD_CHARS, hash_password, is_supported_bcrypt_hash
 from raftkv.database.auth.permissions import Action, Permission
@@ -48,7 +48,7 @@ async def authenticate(call: EtcdCall, request: Message) -> Fields:
     if not database.accounts.auth_required:
         raise failed_precondition_error("authentication is not enabled")
     try:
-        address_and_user = call.connection.client, request.name
+        address_and_user = call.connection.client_address, request.name
         token, call.database = await call.context.authenticator.log_in_etcd_user(
             address_and_user, request.password, call.context.timeout_s
         )
@@ -59,7 +59,7 @@ async def authenticate(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method(f"{_AUTH_SERVICE}.AuthEnable", "auth/enable")
 async def enable_auth(call: EtcdCall, request: Message) -> Fields:
-    accounts = await _wait_for_current_accounts(call)
+    accounts = await _read_latest_accounts(call)
     if not accounts.auth_required:
         if (root := accounts.get_user(ROOT)) is None:
             raise failed_precondition_error("root user does not exist")
@@ -81,7 +81,7 @@ async def disable_auth(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method(f"{_AUTH_SERVICE}.AuthStatus", "auth/status", is_read=True)
 async def get_auth_status(call: EtcdCall, request: Message) -> Fields:
-    accounts = await _wait_for_current_accounts(call)
+    accounts = await _read_latest_accounts(call)
     return {
         "header": call.make_header(),
         "enabled": accounts.auth_required,
@@ -89,7 +89,7 @@ async def get_auth_status(call: EtcdCall, request: Message) -> Fields:
     }
 
 
-async def _wait_for_current_accounts(call: EtcdCall) -> AccountStore:
+async def _read_latest_accounts(call: EtcdCall) -> AccountStore:
     await call.database.node_interface.read_barrier(call.deadline_from_now)
     return call.database.accounts
 
@@ -142,9 +142,7 @@ async def get_user(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method(f"{_AUTH_SERVICE}.UserList", "auth/user/list", is_read=True)
 async def list_users(call: EtcdCall, request: Message) -> Fields:
-    names = await TimeSlicer().collect(
-        user.name for user in (await _wait_for_current_accounts(call)).iter_users()
-    )
+    names = await TimeSlicer().collect(user.name for user in (await _read_latest_accounts(call)).iter_users())
     return {"header": call.make_header(), "users": names}
 
 
@@ -160,7 +158,7 @@ async def delete_user(call: EtcdCall, request: Message) -> Fields:
 async def change_password(call: EtcdCall, request: Message) -> Fields:
     call.database.etcd.require_admin()
     password_hash = await _resolve_password_hash(request)
-    return await _change_user(call, request.name, lambda user: user._replace(password_hash=password_hash))
+    return await _update_user(call, request.name, lambda user: user._replace(password_hash=password_hash))
 
 
 @rpc_method(f"{_AUTH_SERVICE}.UserGrantRole", "auth/user/grant")
@@ -170,7 +168,7 @@ async def grant_role(call: EtcdCall, request: Message) -> Fields:
             _require_role(call.database.accounts.get_role(request.role))
         return user._replace(roles=(*user.roles, request.role))
 
-    return await _change_user(call, request.user, with_role)
+    return await _update_user(call, request.user, with_role)
 
 
 @rpc_method(f"{_AUTH_SERVICE}.UserRevokeRole", "auth/user/revoke")
@@ -181,12 +179,12 @@ async def revoke_role(call: EtcdCall, request: Message) -> Fields:
         return user._replace(roles=tuple(role for role in user.roles if role != request.role))
 
     _check_not_removing_root(call, request.name, request.role)
-    return await _change_user(call, request.name, without_role)
+    return await _update_user(call, request.name, without_role)
 
 
-async def _change_user(call: EtcdCall, name: str, update: Callable[[User], User]) -> Fields:
+async def _update_user(call: EtcdCall, name: str, update: Callable[[User], User]) -> Fields:
     accounts = call.database.accounts
-    if not is_valid_name(name):
+    if not is_valid_account_name(name):
         raise failed_precondition_error("user name not found")
     await accounts.update_user(
         name, lambda user: update(_require_user(user)), deadline=call.deadline_from_now
@@ -249,9 +247,7 @@ async def get_role(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method(f"{_AUTH_SERVICE}.RoleList", "auth/role/list", is_read=True)
 async def list_roles(call: EtcdCall, request: Message) -> Fields:
-    names = await TimeSlicer().collect(
-        role.name for role in (await _wait_for_current_accounts(call)).iter_roles()
-    )
+    names = await TimeSlicer().collect(role.name for role in (await _read_latest_accounts(call)).iter_roles())
     return {"header": call.make_header(), "roles": names}
 
 
@@ -283,7 +279,7 @@ async def grant_permission(call: EtcdCall, request: Message) -> Fields:
             key=lambda permission: permission.start,
         )
 
-    return await _change_role(call, request.name, with_permission)
+    return await _update_role(call, request.name, with_permission)
 
 
 @rpc_method(f"{_AUTH_SERVICE}.RoleRevokePermission", "auth/role/revoke")
@@ -294,12 +290,12 @@ async def revoke_permission(call: EtcdCall, request: Message) -> Fields:
             raise failed_precondition_error("permission is not granted to the role")
         return remaining
 
-    return await _change_role(call, request.role, without_permission)
+    return await _update_role(call, request.role, without_permission)
 
 
-async def _change_role(call: EtcdCall, name: str, update: Callable[[Role], list[Permission]]) -> Fields:
+async def _update_role(call: EtcdCall, name: str, update: Callable[[Role], list[Permission]]) -> Fields:
     accounts = call.database.accounts
-    if not is_valid_name(name):
+    if not is_valid_account_name(name):
         raise failed_precondition_error("role name not found")
     await accounts.update_role(
         name, lambda role: update(_require_role(role)), deadline=call.deadline_from_now

@@ -97,12 +97,12 @@ class RpcMethod:
     # For long-running methods only. The handler must call ``release_request_memory`` before it waits.
     has_large_request: bool = False
     # Such requests are limited to ``max_stream_message_bytes`` instead.
-    has_small_requests: bool = field(init=False)
+    is_request_exempt_from_budget: bool = field(init=False)
     # The call type, named as in Go's gRPC metrics.
     grpc_type: str = field(init=False)
 
     def __post_init__(self) -> None:
-        self.has_small_requests = self.is_long_running and not self.has_large_request
+        self.is_request_exempt_from_budget = self.is_long_running and not self.has_large_request
         if self.client_streaming:
             self.grpc_type = "bidi_stream"
         elif self.server_streaming:
@@ -184,7 +184,7 @@ class EtcdCall:
 
     Three parties use a call:
 
-    - The transport delivers requests with ``feed_request`` and ``feed_eof``, and implements ``write_part``
+    - The transport delivers requests with ``feed_request`` and ``feed_eof``, and implements ``write_message_part``
       and ``finish``.
     - The server authenticates the call, runs its handler, records it in the audit log, and releases its
       memory.
@@ -210,7 +210,7 @@ class EtcdCall:
     # The size of the most recently popped request.
     request_bytes = 0
     # The parsed operation, for the audit log.
-    operation: EtcdOperation | None = None
+    audit_operation: EtcdOperation | None = None
     # Other request fields for the audit log, such as a user or a lease, as a query string.
     audit_query = ""
     # The usage limiter of the call's user; None if that user has no limits.
@@ -240,7 +240,7 @@ class EtcdCall:
     # The size of the changes or values that the handler holds until they are sent.
     unsent_bytes = 0
 
-    # -- A stream whose client has stopped reading: see ``pause_if_memory_allows`` --
+    # -- A stream whose client has stopped reading: see ``pause_stream_if_memory_allows`` --
 
     # The memory that the stream holds while it is paused; otherwise 0.
     paused_bytes = 0
@@ -259,7 +259,7 @@ class EtcdCall:
         self.method = method
         self.connection = connection
         self.memory = RequestMemoryTracker(context.budget)
-        uses_stream_limit = method.has_small_requests or method.server_streaming
+        uses_stream_limit = method.is_request_exempt_from_budget or method.server_streaming
         self.max_message_bytes = (
             context.max_stream_message_bytes if uses_stream_limit else context.max_message_bytes
         )
@@ -281,7 +281,7 @@ class EtcdCall:
         }
 
     @property
-    def have_access_rules_changed(self) -> bool:
+    def is_no_longer_allowed(self) -> bool:
         """Whether the cluster has started to require credentials, or become sharded, during the call.
 
         The checks that admitted the call then no longer hold. etcd's API doesn't support sharded stores.
@@ -289,7 +289,7 @@ class EtcdCall:
         database = self.context.database
         is_anonymous = self.database.session is None
         lacks_credentials = is_anonymous and database.accounts.auth_required
-        is_sharded = database.sharding.shards is not None
+        is_sharded = database.sharding.local_shard_state is not None
         return lacks_credentials or is_sharded
 
     def record_audit_and_stats(self, error: GrpcError | None = None) -> None:
@@ -311,7 +311,7 @@ class EtcdCall:
                 stats.record_request(
                     record,
                     sample_weight,
-                    address=self.connection.client,
+                    address=self.connection.client_address,
                     forwarded_for=self.forwarded_for.decode("latin-1"),
                     request=method.grpc_path,
                     key=None,
@@ -319,16 +319,23 @@ class EtcdCall:
                     is_read=method.is_read,
                     is_long_running=method.is_long_running or method.server_streaming,
                 )
-        self.operation = None
+        self.audit_operation = None
         self.audit_query = ""
 
     def _make_audit_record(self, error: GrpcError | None) -> AuditRecord:
         # The record takes its user from ``database``. A call that failed before or while logging in has none.
         is_failed_anonymous_call = self.method.allows_anonymous and error is not None
         database = None if is_failed_anonymous_call else getattr(self, "database", None)
-        commands: list[RequestCommand] = [] if self.operation is None else [EtcdEnvelope(self.operation)]
+        commands: list[RequestCommand] = (
+            [] if self.audit_operation is None else [EtcdEnvelope(self.audit_operation)]
+        )
         record = AuditRecord(
-            self.connection.client, "POST", self.method.grpc_path, self.audit_query, database, commands
+            self.connection.client_address,
+            "POST",
+            self.method.grpc_path,
+            self.audit_query,
+            database,
+            commands,
         )
 
         # A stream's start time is left out, because it says nothing about the duration of one message.
@@ -350,7 +357,7 @@ class EtcdCall:
             self.token, self.connection.transport
         )
 
-    def may_be_newly_created(self) -> bool:
+    def may_belong_to_new_account(self) -> bool:
         """Return whether the credentials could belong to an account that hasn't reached this node yet."""
         if self.token:
             return looks_like_token(self.token.removeprefix("Bearer "))
@@ -398,7 +405,7 @@ class EtcdCall:
                 )
             elif self.is_paused:
                 # Recompute the paused stream's size, which includes its queued requests.
-                self.pause_if_memory_allows()
+                self.pause_stream_if_memory_allows()
         self.wake()
 
     def feed_eof(self) -> None:
@@ -529,7 +536,7 @@ class EtcdCall:
                 raise GrpcError(StatusCode.RESOURCE_EXHAUSTED, text)
             self.context.budget.raise_if_exhausted()
 
-    def get_row_memory_tracker(self) -> RowMemoryTracker:
+    def ensure_row_memory_tracker(self) -> RowMemoryTracker:
         """Return the memory tracker for the keys and values that this call reads."""
         if self._row_memory_tracker is None:
             self._row_memory_tracker = RowMemoryTracker(
@@ -537,7 +544,7 @@ class EtcdCall:
             )
         return self._row_memory_tracker
 
-    def check_write_response_fits(self) -> None:
+    def check_response_fits_after_write(self) -> None:
         """Raise an error if other requests have left no memory for the response to an applied write."""
         budget = self.context.budget
         if (
@@ -620,20 +627,20 @@ class EtcdCall:
             # Write a full part only once a non-empty chunk follows, so that the last part is never empty.
             if part_bytes >= PART_BYTES and chunk:
                 remaining_bytes -= part_bytes
-                await self._write_pausable_part(part, remaining_bytes)
+                await self._write_part_and_unpause(part, remaining_bytes)
                 part = []
                 part_bytes = 0
             if slicer.should_yield:
                 await slicer.maybe_yield()
             part.append(bytes(chunk))
             part_bytes += len(chunk)
-        await self._write_pausable_part(part, remaining_bytes=0)
+        await self._write_part_and_unpause(part, remaining_bytes=0)
 
-    async def _write_pausable_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
+    async def _write_part_and_unpause(self, chunks: list[bytes], remaining_bytes: int) -> None:
         """Write one part, and then resume the stream if the server paused it during the write."""
         self.writing_since_s = self.context.time()
         try:
-            await self.write_part(chunks, remaining_bytes)
+            await self.write_message_part(chunks, remaining_bytes)
             if self._bytes_to_reserve_on_resume:
                 await self.memory.wait_and_reserve(self._bytes_to_reserve_on_resume)
         finally:
@@ -648,7 +655,7 @@ class EtcdCall:
     def is_paused(self) -> bool:
         return self.paused_bytes > 0
 
-    def pause_if_memory_allows(self) -> None:
+    def pause_stream_if_memory_allows(self) -> None:
         """Exempt a blocked write from its timeout, if all paused streams fit in ``max_paused_stream_bytes``.
 
         A paused stream releases its reserved memory, so that it doesn't delay large reads.
@@ -672,7 +679,7 @@ class EtcdCall:
 
     # -- output, implemented by each transport -------------------------------------------------------------
 
-    async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
+    async def write_message_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
         """Write the next part of a message, after which ``remaining_bytes`` of the message remain.
 
         An implementation sets ``has_partly_sent_message``, and returns when the client has read nearly

@@ -46,7 +46,7 @@ class EtcdApiExtension:
 
     async def create_http2_protocol(self, client: str) -> asyncio.Protocol | None:
         gateway = self.gateway or await self._load_gateway()
-        if not _has_grpc():
+        if not _check_grpc_installed():
             return None
         from raftkv.etcd.api.grpc import GrpcConnection  # noqa: PLC0415 - optional
 
@@ -77,7 +77,7 @@ def _import_api_modules() -> None:
 
 
 @cache
-def _has_grpc() -> bool:
+def _check_grpc_installed() -> bool:
     """Return whether gRPC support is installed. The result is cached, so the warning is logged only once."""
     if find_spec("ngh2") is None:
         logger.warning("Rejected a gRPC client. " + format_install_hint("etcd") + ", and restart the node")

@@ -50,7 +50,7 @@ class JsonGateway:
 
     async def handle(self, exchange: HttpExchange) -> web.StreamResponse:
         """Check the request's origin, and route it to its endpoint."""
-        http_request = exchange.http
+        http_request = exchange.aiohttp_request
         path = http_request.rel_url.raw_path
         try:
             self._origin_check.check(http_request)
@@ -120,14 +120,14 @@ class _HttpCall(EtcdCall):
 
     def __init__(self, server: EtcdServer, method: RpcMethod, exchange: HttpExchange) -> None:
         super().__init__(server.context, method, exchange.connection)
-        http_request = exchange.http
+        http_request = exchange.aiohttp_request
         self.token = http_request.headers.get("Authorization", "")
         self.forwarded_for = exchange.forwarded_for.encode("ascii", "replace")
         self.needs_leader = http_request.headers.get("Grpc-Metadata-Hasleader") == "true"
         self._server = server
         self._exchange = exchange
         self._http_request = http_request
-        # A response is either streamed by ``write_part``, or buffered by ``finish``.
+        # A response is either streamed by ``write_message_part``, or buffered by ``finish``.
         self._streamed_response: web.StreamResponse | None = None
         self._buffered_body: list[bytes] = []
         self._error: GrpcError | None = None
@@ -166,7 +166,7 @@ class _HttpCall(EtcdCall):
         reader_task = asyncio.create_task(self._read_requests_or_abort())
         connection = self.connection
         call_task = asyncio.current_task()
-        connection.has_pausable_streams = self.method.is_long_running
+        connection.may_stall_indefinitely = self.method.is_long_running
         if self.method.is_long_running or self.method.server_streaming:
             # Cancel the call when the client disconnects or the node shuts down, or now if it already has.
             connection.tasks_to_cancel_on_disconnect.add(call_task)
@@ -176,8 +176,8 @@ class _HttpCall(EtcdCall):
             await self._server.run_call(self)
         finally:
             connection.tasks_to_cancel_on_disconnect.discard(call_task)
-            connection.is_watcher = False
-            connection.has_pausable_streams = False
+            connection.has_long_running_stream = False
+            connection.may_stall_indefinitely = False
             reader_task.cancel()
             await asyncio.wait([reader_task])
 
@@ -233,31 +233,31 @@ class _HttpCall(EtcdCall):
             body_bytes = self._http_request.content_length or buffer_bytes
             base64_decoded_bytes = body_bytes * 3 // 4
             raise message_too_large_error(base64_decoded_bytes, self.max_message_bytes)
-        if buffer_bytes > self._accounted_buffer_bytes and not self.method.has_small_requests:
-            self._exchange.memory.charge_to_user(buffer_bytes - self._accounted_buffer_bytes)
+        if buffer_bytes > self._accounted_buffer_bytes and not self.method.is_request_exempt_from_budget:
+            self._exchange.memory_tracker.charge_to_user(buffer_bytes - self._accounted_buffer_bytes)
             self._accounted_buffer_bytes = buffer_bytes
 
     def release_request_memory(self) -> None:
-        self._exchange.memory.release_user_charge()
+        self._exchange.memory_tracker.release_user_charge()
 
     async def write_message(self, chunks: Sequence[Chunk]) -> None:
         await super().write_message(
             [b'{"result":', *chunks, self._message_suffix] if self.method.server_streaming else chunks
         )
-        # Restore the flag, which ``pause_if_memory_allows`` may have changed during the write.
-        self.connection.has_pausable_streams = self.method.is_long_running
+        # Restore the flag, which ``pause_stream_if_memory_allows`` may have changed during the write.
+        self.connection.may_stall_indefinitely = self.method.is_long_running
 
-    def pause_if_memory_allows(self) -> None:
+    def pause_stream_if_memory_allows(self) -> None:
         """Keep the connection of a client that has stopped reading, if the unsent data fits in memory."""
-        super().pause_if_memory_allows()
-        self.connection.has_pausable_streams = self.is_paused
+        super().pause_stream_if_memory_allows()
+        self.connection.may_stall_indefinitely = self.is_paused
 
-    async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
+    async def write_message_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
         """Write the next part of a message, after which ``remaining_bytes`` of the message remain."""
         is_continuation = self.has_partly_sent_message
         self.has_partly_sent_message = remaining_bytes > 0
         if self._streamed_response is None:
-            self.connection.is_watcher = self.method.is_long_running
+            self.connection.has_long_running_stream = self.method.is_long_running
             self._streamed_response = web.StreamResponse(headers=_JSON_HEADERS | {"X-Accel-Buffering": "no"})
             if not self.method.server_streaming:
                 self._streamed_response.content_length = sum(map(len, chunks)) + remaining_bytes
@@ -285,7 +285,7 @@ class _WebSocketCall(_HttpCall):
         if not is_websocket_handshake(self._http_request, self._socket):
             return _make_status_text_response(400)
         await self._exchange.send_headers(self._socket)
-        self.connection.is_watcher = True
+        self.connection.has_long_running_stream = True
         self.connection.is_websocket = True
         await self._run_call()
         with suppress(ConnectionError):
@@ -304,7 +304,7 @@ class _WebSocketCall(_HttpCall):
         # The socket was closed, which cancels the call.
         raise GrpcError(StatusCode.CANCELED, "context canceled")
 
-    async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
+    async def write_message_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
         is_continuation = self.has_partly_sent_message
         self.has_partly_sent_message = remaining_bytes > 0
         size_bytes = sum(map(len, chunks))

@@ -60,11 +60,11 @@ _BASE_CALL_BYTES = 4 << 10
 # Concurrent calls per connection that are accepted even if the memory budget is exhausted, provided that the
 # client has no unread responses.
 _GUARANTEED_CALLS = 8
-_SETTINGS = {
+_HTTP2_SETTINGS = {
     ngh2.Setting.MAX_CONCURRENT_STREAMS: 10_000,
     ngh2.Setting.INITIAL_WINDOW_SIZE: _FLOW_CONTROL_WINDOW_BYTES,
 }
-_CONFIGURATION = ngh2.Configuration(
+_HTTP2_CONFIGURATION = ngh2.Configuration(
     # (burst, resets per second). The limit is high because clients close every watch with a reset.
     stream_reset_rate_limit=(20_000, 2_000),
     max_inbound_header_list_size=MAX_HEADERS_BYTES,
@@ -80,23 +80,23 @@ class GrpcConnection(asyncio.Protocol):
 
     # Required by ``ManagedConnection``. These two are only ever true for HTTP/1.
     has_sent_nothing = False
-    is_watcher = False
+    has_long_running_stream = False
     # Set by the registry if the node requires a client certificate, and the client has presented none.
     lacks_certificate = False
 
     def __init__(self, server: EtcdServer, registry: ConnectionRegistry, client: str) -> None:
-        self.client = client
+        self.client_address = client
         self.transport: Any = None
         # The response bytes that the client hasn't read yet. Set by the registry.
         self.unread_bytes = 0
         self.usage_limiter: UsageLimiter | None = None
-        self.http2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
+        self.http2 = ngh2.Connection(ngh2.Role.SERVER, _HTTP2_CONFIGURATION)
         # Active calls, keyed by stream id.
         self.calls: dict[int, _GrpcCall] = {}
         # Calls that are waiting for the client to read more of their response.
         self.blocked_calls: set[_GrpcCall] = set()
         self.server = server
-        self._registry = registry
+        self._connection_registry = registry
         self._receive_buffer = bytearray()
         # Repairs the invalid ``:authority`` header of etcd's Go client 3.4.
         self._authority_rewriter = AuthorityHeaderRewriter()
@@ -107,16 +107,16 @@ class GrpcConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport
-        self._registry.register(self, transport)
-        self.http2.initiate_connection(_SETTINGS)
+        self._connection_registry.register(self, transport)
+        self.http2.initiate_connection(_HTTP2_SETTINGS)
         self.http2.set_local_window_size(_FLOW_CONTROL_WINDOW_BYTES)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.transport = None
-        self._registry.unregister(self)
+        self._connection_registry.unregister(self)
         if self.usage_limiter is not None:
             self.usage_limiter.on_disconnect(self)
-        self._registry.schedule_cleanup(self.cancel_for_shutdown)
+        self._connection_registry.schedule_cleanup(self.cancel_for_shutdown)
 
     # -- reading -------------------------------------------------------------------------------------------
 
@@ -126,18 +126,18 @@ class GrpcConnection(asyncio.Protocol):
         self._receive_buffer += data
         if has_backlog:
             return
-        has_more_input = self._process_input_slice()
+        has_more_input = self._process_buffered_input()
         if has_more_input:
             self.transport.pause_reading()
 
     def _resume_processing_input(self) -> None:
         if self.transport is None:
             return
-        has_more_input = self._process_input_slice()
+        has_more_input = self._process_buffered_input()
         if not has_more_input and not self.transport.is_closing():
             self.transport.resume_reading()
 
-    def _process_input_slice(self) -> bool:
+    def _process_buffered_input(self) -> bool:
         """Process buffered input for one time slice, and return whether input remains.
 
         A single socket read may contain thousands of calls, so any remaining input is scheduled for the next
@@ -190,7 +190,7 @@ class GrpcConnection(asyncio.Protocol):
             self._reject_stream(
                 stream_id, GrpcError(StatusCode.UNIMPLEMENTED, f"unknown method {name} for service {service}")
             )
-        elif server.context.budget.is_exhausted and not self._accepts_call_over_budget:
+        elif server.context.budget.is_exhausted and not self._is_exempt_from_memory_budget:
             # This particular message makes etcd's Go client retry the call.
             self._reject_stream(stream_id, GrpcError(StatusCode.UNAVAILABLE, NO_CONNECTION_AVAILABLE))
         else:
@@ -207,7 +207,7 @@ class GrpcConnection(asyncio.Protocol):
             server.start_call(call)
 
     @property
-    def _accepts_call_over_budget(self) -> bool:
+    def _is_exempt_from_memory_budget(self) -> bool:
         """Whether the client has few calls, and has read all of its responses."""
         return len(self.calls) < _GUARANTEED_CALLS and not self.unread_bytes
 
@@ -251,10 +251,12 @@ class GrpcConnection(asyncio.Protocol):
     def update_unread_bytes(self) -> None:
         """Report to the connection registry how many response bytes the client hasn't read yet."""
         if self.transport is not None and not self.transport.is_closing():
-            self._registry.set_unread_bytes(self, self.queued_bytes + self.transport.get_write_buffer_size())
+            self._connection_registry.set_unread_bytes(
+                self, self.unsent_body_bytes + self.transport.get_write_buffer_size()
+            )
 
     def record_read_progress(self) -> None:
-        self._registry.record_read_progress(self)
+        self._connection_registry.record_read_progress(self)
 
     def pause_writing(self) -> None:
         self._is_writing_paused = True
@@ -266,12 +268,12 @@ class GrpcConnection(asyncio.Protocol):
     # -- the ``ManagedConnection`` interface ----------------------------------------------------------------
 
     @property
-    def has_pausable_streams(self) -> bool:
+    def may_stall_indefinitely(self) -> bool:
         """Whether the connection has streams that may stay open even if the client stops reading."""
         return any(call.method.is_long_running for call in self.calls.values())
 
     @property
-    def queued_bytes(self) -> int:
+    def unsent_body_bytes(self) -> int:
         try:
             return self.http2.queued_body_size()
         except ngh2.NGH2Error:
@@ -281,7 +283,7 @@ class GrpcConnection(asyncio.Protocol):
     @property
     def idle_since_s(self) -> float | None:
         """The event loop time of the last activity, or None while there are calls or unsent responses."""
-        return None if self.calls or self.queued_bytes else self._last_active_at_s
+        return None if self.calls or self.unsent_body_bytes else self._last_active_at_s
 
     def drain(self) -> None:
         """Send GOAWAY, so the client sends new calls elsewhere and learns which calls weren't received."""
@@ -360,12 +362,15 @@ class _GrpcCall(EtcdCall):
         if not is_already_buffered:
             self._partial_message = bytearray(data[consumed_bytes:]) if consumed_bytes < len(data) else None
         if len(data) > _BASE_CALL_BYTES:
-            self._charge_request_memory_up_to(len(data))
+            self._ensure_request_memory_charged(len(data))
 
-    def _charge_request_memory_up_to(self, size_bytes: int) -> None:
+    def _ensure_request_memory_charged(self, size_bytes: int) -> None:
         """Increase the request's share of the memory budget to ``size_bytes``. May raise ``Overloaded``."""
         charged_bytes = self.memory.received_bytes
-        if size_bytes > max(charged_bytes, _BASE_CALL_BYTES) and not self.method.has_small_requests:
+        if (
+            size_bytes > max(charged_bytes, _BASE_CALL_BYTES)
+            and not self.method.is_request_exempt_from_budget
+        ):
             self.context.budget.raise_if_exhausted()
             self.memory.adjust_received_bytes(size_bytes - charged_bytes)
 
@@ -380,7 +385,7 @@ class _GrpcCall(EtcdCall):
                 text = f"grpc: received message after decompression larger than max {max_bytes}"
                 raise GrpcError(StatusCode.RESOURCE_EXHAUSTED, text)
             if decompressor.eof and not decompressor.unused_data:
-                self._charge_request_memory_up_to(len(message))
+                self._ensure_request_memory_charged(len(message))
                 return message
         raise GrpcError(
             StatusCode.INTERNAL, "grpc: failed to decompress the received message: it isn't valid gzip"
@@ -418,7 +423,7 @@ class _GrpcCall(EtcdCall):
         if size_bytes > _BASE_CALL_BYTES:
             self.connection.update_unread_bytes()
 
-    async def write_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
+    async def write_message_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
         """Send the next part of a message, and wait until the client has read nearly all of it."""
         connection = self.connection
         try:
@@ -467,9 +472,7 @@ class _GrpcCall(EtcdCall):
         connection = self.connection
         http2 = self.connection.http2
         del connection.calls[self.stream_id]
-        trailers = (
-            _OK_TRAILERS if error is None else _make_error_trailers(self._make_retryable_if_safe(error))
-        )
+        trailers = _OK_TRAILERS if error is None else _make_error_trailers(self._to_client_error(error))
         try:
             if response:
                 self._queue_response_data(response)
@@ -485,7 +488,7 @@ class _GrpcCall(EtcdCall):
             return
         connection.flush_soon()
 
-    def _make_retryable_if_safe(self, error: GrpcError) -> GrpcError:
+    def _to_client_error(self, error: GrpcError) -> GrpcError:
         """Return the error to send, reworded if the client can safely retry a write on another node.
 
         The message ``NO_CONNECTION_AVAILABLE`` triggers that retry. ``NO_LEADER`` is never reworded, because

@@ -86,8 +86,8 @@ _OPERAND_FIELDS = {target: target.name.lower() for target in _COMPARE_TARGETS.va
 @rpc_method("etcdserverpb.KV.Range", "kv/range", is_read=True)
 async def get_range(call: EtcdCall, request: Message) -> Fields:
     query = _parse_range_request(request)
-    call.operation = query
-    await _wait_for_consistency(call, is_serializable=request.serializable)
+    call.audit_operation = query
+    await _wait_for_read_consistency(call, is_serializable=request.serializable)
     kvs: list[Fields] | LazyRepeatedField = []
 
     if (result := call.database.etcd.try_read_single_key(query)) is not None:
@@ -97,7 +97,7 @@ async def get_range(call: EtcdCall, request: Message) -> Fields:
             call.charge_response_memory_or_fail(item_count=1, size_bytes=len(item.value))
             kvs = [make_key_value(key, item)]
     else:
-        result = await call.database.etcd.read_range(query, call.get_row_memory_tracker())
+        result = await call.database.etcd.read_range(query, call.ensure_row_memory_tracker())
         kvs = await _build_kvs_field(call, result.items)
     return {
         "header": call.make_header(result.revision),
@@ -116,9 +116,9 @@ async def stream_range(call: EtcdCall, request: Message) -> None:
         await call.write_message([call.codec.encode(call.method.response_type, response)])
 
     query = _parse_range_request(request)
-    call.operation = query
-    await _wait_for_consistency(call, is_serializable=request.serializable)
-    result = await call.database.etcd.read_range(query, call.get_row_memory_tracker())
+    call.audit_operation = query
+    await _wait_for_read_consistency(call, is_serializable=request.serializable)
+    result = await call.database.etcd.read_range(query, call.ensure_row_memory_tracker())
     slicer = TimeSlicer()
     pages = _iter_pages(result.items)
     # Send each page only once the next is known, so that the last page can be recognized.
@@ -136,7 +136,7 @@ async def stream_range(call: EtcdCall, request: Message) -> None:
 async def put(call: EtcdCall, request: Message) -> Fields:
     operation = _parse_put_request(request, call)
     if request.prev_kv:
-        _reserve_result_memory(call, operation)
+        _reserve_estimated_result_memory(call, operation)
     result = await apply_write(call, operation, operation.added_bytes)
     header = call.make_header(result.revision)
     return await _build_response(call, operation, result, header) if request.prev_kv else {"header": header}
@@ -145,8 +145,8 @@ async def put(call: EtcdCall, request: Message) -> Fields:
 @rpc_method("etcdserverpb.KV.DeleteRange", "kv/deleterange")
 async def delete_range(call: EtcdCall, request: Message) -> Fields:
     operation = _parse_delete_request(request)
-    call.operation = operation
-    _reserve_result_memory(call, operation)
+    call.audit_operation = operation
+    _reserve_estimated_result_memory(call, operation)
     await check_alarms_allow_write(call, needs_space=False)
     result = await call.database.etcd.write(operation, call.deadline_from_now)
     await _charge_result_memory(call, result)
@@ -157,24 +157,24 @@ async def delete_range(call: EtcdCall, request: Message) -> Fields:
 async def execute_txn(call: EtcdCall, request: Message) -> Fields:
     parser = _TxnParser(call)
     operation = await parser.parse_txn(request)
-    call.operation = operation
+    call.audit_operation = operation
     if parser.write_count:
         call.check_write_request_size()
-        _reserve_result_memory(call, operation)
+        _reserve_estimated_result_memory(call, operation)
         if parser.write_count > 1:
             # Reject a transaction that is certain to exceed the limit on the work of one request.
             min_cost = operation.min_cost
             work_budget = call.context.limits.work_budget
             if min_cost > work_budget:
                 raise WorkBudgetExceeded(cost.format_over_budget_message(work_budget, min_cost))
-            await _check_write_conflicts([operation], TimeSlicer())
+            await _collect_and_validate_writes([operation], TimeSlicer())
         if call.request_bytes > LARGE_PAYLOAD_BYTES:
             await pause_if_large_request(call.request_bytes)
         result = await apply_write(call, operation, parser.adds_bytes)
     else:
         is_serializable = parser.has_serializable_read and not parser.has_linearizable_read
-        await _wait_for_consistency(call, is_serializable=is_serializable)
-        result = await call.database.etcd.read_txn(operation, call.get_row_memory_tracker())
+        await _wait_for_read_consistency(call, is_serializable=is_serializable)
+        result = await call.database.etcd.read_txn(operation, call.ensure_row_memory_tracker())
     return await _build_response(call, operation, result, call.make_header(result.revision))
 
 
@@ -199,7 +199,7 @@ async def apply_write(call: EtcdCall, operation: EtcdOperation, adds_bytes: int)
     NOSPACE alarm.
     """
     database = call.database
-    call.operation = operation
+    call.audit_operation = operation
     if database.etcd.alarms:
         await check_alarms_allow_write(call, needs_space=adds_bytes > 0)
     try:
@@ -220,7 +220,7 @@ async def apply_write(call: EtcdCall, operation: EtcdOperation, adds_bytes: int)
         raise
 
 
-def _reserve_result_memory(call: EtcdCall, operation: EtcdOperation) -> None:
+def _reserve_estimated_result_memory(call: EtcdCall, operation: EtcdOperation) -> None:
     call.memory.reserve(call.database.estimate_result_bytes(EtcdEnvelope(operation)))
 
 
@@ -232,7 +232,7 @@ async def _charge_result_memory(call: EtcdCall, result: Any) -> None:
     elif items := result.items:
         # A ``RangeCollector`` holds the items in pages, which only refer to the store's keys and values.
         if isinstance(items, RangeCollector):
-            sizes = await TimeSlicer().collect(items.page_size_bytes(page) for page in items.iter_pages())
+            sizes = await TimeSlicer().collect(items.count_payload_bytes(page) for page in items.iter_pages())
             # Items are converted one page at a time, so cap their per-item overhead. The cap is two pages,
             # which is enough to make ``call.is_response_chunked`` true.
             item_count = min(len(items), 2 * PAGE_ROWS)
@@ -241,7 +241,7 @@ async def _charge_result_memory(call: EtcdCall, result: Any) -> None:
             call.charge_response_memory(len(items), sum(map(_key_value_size_bytes, items)))
 
 
-def _wait_for_consistency(call: EtcdCall, *, is_serializable: bool) -> Awaitable[Any]:
+def _wait_for_read_consistency(call: EtcdCall, *, is_serializable: bool) -> Awaitable[Any]:
     """Wait until a read may run: a stale read if ``is_serializable``, and otherwise a linearizable one."""
     if is_serializable:
         return call.database.wait_until_fresh(_STALE, call.deadline_from_now)
@@ -398,7 +398,7 @@ class _TxnParser:
                 raise invalid_argument_error("key not found")
 
 
-async def _check_write_conflicts(branch: Sequence[EtcdOperation], slicer: TimeSlicer) -> _WriteSet:
+async def _collect_and_validate_writes(branch: Sequence[EtcdOperation], slicer: TimeSlicer) -> _WriteSet:
     """Raise if one operation puts a key that another puts or deletes. Return the branch's write set.
 
     For example, ``[put b, delete a..c]`` conflicts. ``[txn(then: put b, else: delete a..c)]`` doesn't,
@@ -415,8 +415,8 @@ async def _check_write_conflicts(branch: Sequence[EtcdOperation], slicer: TimeSl
                 pass
             case EtcdTxn():
                 # Only one of the two branches runs, so they can't conflict with each other.
-                then_puts, then_deletes = await _check_write_conflicts(operation.then, slicer)
-                else_puts, else_deletes = await _check_write_conflicts(operation.otherwise, slicer)
+                then_puts, then_deletes = await _collect_and_validate_writes(operation.then, slicer)
+                else_puts, else_deletes = await _collect_and_validate_writes(operation.otherwise, slicer)
                 await slicer.maybe_yield()
                 write_sets.append((then_puts | else_puts, then_deletes + else_deletes))
             case _:

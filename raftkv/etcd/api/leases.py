@@ -14,7 +14,7 @@ from raftkv.etcd.formats.messages import Fields, LazyRepeatedField, Message, spl
 from raftkv.state_machine.commands.commands import KeepAlive, RevokeLease
 from raftkv.state_machine.commands.results import LeaseResult, RevokeResult
 from raftkv.state_machine.store.lease import MAX_ETCD_TTL_MS
-from raftkv.state_machine.store.row import FIRST_KEY, to_client_key
+from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, to_client_key
 
 _MIN_TTL_S = 2
 
@@ -85,7 +85,7 @@ async def time_to_live(call: EtcdCall, request: Message) -> Fields:
     if lease is None:
         # A TTL of -1 tells the client that the lease doesn't exist.
         return {"header": call.make_header(), "ID": request.ID, "TTL": -1}
-    keys = list(call.database.iter_leased_keys(request.ID, FIRST_KEY)) if request.keys else []
+    keys = list(call.database.iter_leased_keys(request.ID, FIRST_CLIENT_KEY)) if request.keys else []
     size_bytes = _REFERENCE_BYTES * len(keys) + sum(map(len, keys))
     # Reserve memory for the response, and then charge it as used.
     call.memory.reserve(size_bytes)

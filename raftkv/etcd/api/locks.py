@@ -93,7 +93,7 @@ async def proclaim(call: EtcdCall, request: Message) -> Fields:
     # ``lease=None`` keeps the key's current lease.
     put = EtcdPut(key, request.value, lease=None)
     result = await apply_write(
-        call, _make_guarded_txn(key, create_revision, put), adds_bytes=len(key) + len(request.value)
+        call, _make_conditional_txn(key, create_revision, put), adds_bytes=len(key) + len(request.value)
     )
     if not result.succeeded:
         raise GrpcError(StatusCode.UNKNOWN, "election: not leader")
@@ -103,7 +103,7 @@ async def proclaim(call: EtcdCall, request: Message) -> Fields:
 @rpc_method("v3electionpb.Election.Resign", "election/resign")
 async def resign(call: EtcdCall, request: Message) -> Fields:
     key, create_revision = _parse_leader_key(call, request)
-    result = await apply_write(call, _make_guarded_delete(key, create_revision), adds_bytes=0)
+    result = await apply_write(call, _make_conditional_delete(key, create_revision), adds_bytes=0)
     return {"header": call.make_header(result.revision)}
 
 
@@ -112,7 +112,7 @@ async def get_leader(call: EtcdCall, request: Message) -> Fields:
     await call.database.node_interface.read_barrier(call.deadline_from_now)
     revision = call.database.revision
     head_query = _make_queue_head_query(call, request.name)
-    leader = await _read_first_key_and_item(call, head_query)
+    leader = await _read_first_match(call, head_query)
     if leader is None:
         raise GrpcError(StatusCode.UNKNOWN, "election: no leader")
     key, item = leader
@@ -134,7 +134,7 @@ async def observe(call: EtcdCall, request: Message) -> None:
 
     async def send_leader_changes(watch: Watch) -> None:
         nonlocal last_sent
-        while not call.have_access_rules_changed:
+        while not call.is_no_longer_allowed:
             changes, has_more = watch.pull_changes()
             last_read_revision = 0
             slicer = TimeSlicer()
@@ -151,7 +151,7 @@ async def observe(call: EtcdCall, request: Message) -> None:
             else:
                 await watch.wait()
 
-    while not call.have_access_rules_changed:
+    while not call.is_no_longer_allowed:
         with (
             _open_watch(call, head_query.start, head_query.end) as watch,
             suppress(CompactedError, RevisionCompacted),
@@ -190,7 +190,7 @@ async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease_id: int, value: b
         # Let the write finish even if the call is cancelled, because the cleanup below needs its result.
         await asyncio.shield(enqueue_task)
         # Drop the value from the audit log's copy of the operation too.
-        call.operation = _make_enqueue_txn(key, lease_id, value=None)
+        call.audit_operation = _make_enqueue_txn(key, lease_id, value=None)
         call.release_request_memory()
         return await _wait_until_first(call, head_query, key)
     except NoSuchLease as error:
@@ -212,7 +212,7 @@ async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease_id: int, value: b
                 if isinstance(error, PermissionDenied) and not was_already_enqueued:
                     # The user can no longer unlock, so delete the key if this call created it. An older key
                     # stays, because an earlier call may have acquired the lock with it.
-                    delete = _make_guarded_delete(key, create_revision=enqueue_result.revision)
+                    delete = _make_conditional_delete(key, create_revision=enqueue_result.revision)
                     await unrestricted_database.etcd.write(delete, call.deadline_from_now)
         raise
 
@@ -249,7 +249,7 @@ async def _leave_queue_unless_first(call: EtcdCall, head_query: EtcdRange, key: 
             item_before.create_revision - 1,
             head_query.end,
         )
-        delete = _make_guarded_delete(key, item_before.create_revision)
+        delete = _make_conditional_delete(key, item_before.create_revision)
         await unrestricted_database.etcd.write(
             EtcdTxn(compares=[is_first], then=[], otherwise=[delete]), call.deadline_from_now
         )
@@ -274,7 +274,7 @@ async def _wait_until_first(call: EtcdCall, head_query: EtcdRange, key: bytes) -
         predecessor_query = replace(
             head_query, order=SortOrder.DESCEND, max_create=candidate_item.create_revision - 1, keys_only=True
         )
-        if (predecessor := await _read_first_key_and_item(call, predecessor_query)) is None:
+        if (predecessor := await _read_first_match(call, predecessor_query)) is None:
             # Confirm with the Raft leader, because the key's lease may have expired or been revoked.
             if await _try_read_barrier(call) and get_metadata(key) == candidate_item:
                 return key, candidate_item
@@ -312,7 +312,7 @@ async def _send_leader_if_changed(
 ) -> _LeaderVersion | None:
     """Send the election's leader unless it equals ``last_sent``. Return it, or None if there is none."""
     try:
-        while (leader := await _read_first_key_and_item(call, head_query)) is not None:
+        while (leader := await _read_first_match(call, head_query)) is not None:
             key, item = leader
             leader_version = _LeaderVersion(key, item.mod_revision)
             size_bytes = len(item.value)
@@ -340,7 +340,7 @@ def _make_queue_head_query(call: EtcdCall, name: bytes) -> EtcdRange:
     return EtcdRange(prefix, prefix_end(prefix), limit=1, order=SortOrder.ASCEND, sort_by=SortTarget.CREATE)
 
 
-async def _read_first_key_and_item(call: EtcdCall, query: EtcdRange) -> KeyAndItem | None:
+async def _read_first_match(call: EtcdCall, query: EtcdRange) -> KeyAndItem | None:
     result = await call.database.etcd.read_range(query)
     return next(iter(result.items), None)
 
@@ -357,7 +357,7 @@ def _parse_leader_key(call: EtcdCall, request: Message) -> tuple[bytes, int]:
     return parse_writable_key(call, request.leader.key), request.leader.rev
 
 
-def _make_guarded_txn(key: bytes, create_revision: int, operation: EtcdOperation) -> EtcdTxn:
+def _make_conditional_txn(key: bytes, create_revision: int, operation: EtcdOperation) -> EtcdTxn:
     """Build a transaction that runs ``operation`` only if ``key`` was created at ``create_revision``."""
     return EtcdTxn(
         compares=[Compare(key, CompareTarget.CREATE_REVISION, CompareOperator.EQUAL, create_revision)],
@@ -366,8 +366,8 @@ def _make_guarded_txn(key: bytes, create_revision: int, operation: EtcdOperation
     )
 
 
-def _make_guarded_delete(key: bytes, create_revision: int) -> EtcdTxn:
-    return _make_guarded_txn(key, create_revision, EtcdDelete(*_single_key_range(key)))
+def _make_conditional_delete(key: bytes, create_revision: int) -> EtcdTxn:
+    return _make_conditional_txn(key, create_revision, EtcdDelete(*_single_key_range(key)))
 
 
 def _single_key_range(key: bytes) -> tuple[bytes, bytes]:

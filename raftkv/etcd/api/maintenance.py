@@ -125,17 +125,17 @@ async def activate_no_space_alarm(call: EtcdCall) -> None:
 
 
 @rpc_method("etcdserverpb.Maintenance.Hash", "maintenance/hash", is_read=True)
-async def hash_store(call: EtcdCall, request: Message) -> Fields:
+async def handle_hash(call: EtcdCall, request: Message) -> Fields:
     """Return the same checksum as ``HashKV``, but without the revisions.
 
     etcd instead hashes its whole database file, so its result isn't comparable between members.
     """
-    return await _build_kv_hash_response(call, revision=0) | {"compact_revision": 0, "hash_revision": 0}
+    return await _compute_hash_kv_response(call, revision=0) | {"compact_revision": 0, "hash_revision": 0}
 
 
 @rpc_method("etcdserverpb.Maintenance.HashKV", "maintenance/hashkv", is_read=True)
-async def hash_keys(call: EtcdCall, request: Message) -> Fields:
-    return await _build_kv_hash_response(call, request.revision)
+async def handle_hash_kv(call: EtcdCall, request: Message) -> Fields:
+    return await _compute_hash_kv_response(call, request.revision)
 
 
 @asynccontextmanager
@@ -149,7 +149,7 @@ async def _open_mvcc_snapshot(call: EtcdCall) -> AsyncIterator[MvccSnapshot]:
         yield snapshot
 
 
-async def _build_kv_hash_response(call: EtcdCall, revision: int) -> Fields:
+async def _compute_hash_kv_response(call: EtcdCall, revision: int) -> Fields:
     """Compute the checksum that etcd 3.4 and 3.5 would return for the same history.
 
     The checksum covers the history up to ``revision``, or all of it if ``revision`` is 0.

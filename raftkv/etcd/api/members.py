@@ -49,19 +49,19 @@ async def add_member(call: EtcdCall, request: Message) -> Fields:
 
 @rpc_method("etcdserverpb.Cluster.MemberRemove", "cluster/member/remove")
 async def remove_member(call: EtcdCall, request: Message) -> Fields:
-    node_id = await _look_up_node_id_as_admin(call, request.ID)
+    node_id = await _authorize_and_resolve_node_id(call, request.ID)
     return await _change_membership(call, RemoveMember(node_id))
 
 
 @rpc_method("etcdserverpb.Cluster.MemberUpdate", "cluster/member/update")
 async def update_member(call: EtcdCall, request: Message) -> Fields:
-    node_id = await _look_up_node_id_as_admin(call, request.ID)
+    node_id = await _authorize_and_resolve_node_id(call, request.ID)
     return await _change_membership(call, UpdateAddress(node_id, _parse_peer_address(request)))
 
 
 @rpc_method("etcdserverpb.Cluster.MemberPromote", "cluster/member/promote")
 async def promote_member(call: EtcdCall, request: Message) -> Fields:
-    node_id = await _look_up_node_id_as_admin(call, request.ID)
+    node_id = await _authorize_and_resolve_node_id(call, request.ID)
     if node_id not in call.database.privileged_node.status()["learners"]:
         raise failed_precondition_error("can only promote a learner member")
     return await _change_membership(call, PromoteLearner(node_id))
@@ -70,7 +70,7 @@ async def promote_member(call: EtcdCall, request: Message) -> Fields:
 @rpc_method("etcdserverpb.Maintenance.MoveLeader", "maintenance/transfer-leadership")
 async def move_leader(call: EtcdCall, request: Message) -> Fields:
     try:
-        node_id = await _look_up_node_id_as_admin(call, request.targetID)
+        node_id = await _authorize_and_resolve_node_id(call, request.targetID)
     except GrpcError:
         raise failed_precondition_error("bad leader transferee") from None
     await call.database.privileged_node.transfer_leadership(node_id, call.deadline_from_now)
@@ -98,7 +98,7 @@ def _build_member_list_response(call: EtcdCall) -> Fields:
     }
 
 
-async def _look_up_node_id_as_admin(call: EtcdCall, member_id: int) -> NodeId:
+async def _authorize_and_resolve_node_id(call: EtcdCall, member_id: int) -> NodeId:
     """Return the node id for etcd's numeric member ID. Requires admin permissions."""
     call.database.etcd.require_admin()
     await call.database.node_interface.read_barrier(call.deadline_from_now)

@@ -113,7 +113,7 @@ class ReadBatcher:
         staleness_ms = self._context.node_interface.staleness_ms()
         if staleness_ms is None or staleness_ms > _MAX_STALENESS_MS or not database.accounts.allows_anonymous:
             return 0
-        if database.sharding.shards is not None or not database.etcd.is_ready():
+        if database.sharding.local_shard_state is not None or not database.etcd.is_ready():
             return 0
         return MAX_BATCHED_READS - sum(map(len, self._closed_batches.values()))
 

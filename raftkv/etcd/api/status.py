@@ -65,7 +65,7 @@ class GrpcError(RaftkvError):
         return self.grpc_code.name.title().replace("_", "")
 
     @property
-    def grpc_go_message(self) -> str:
+    def go_error_string(self) -> str:
         """The whole error, as Go prints it."""
         return f"rpc error: code = {self.code_name} desc = {self.detail}"
 

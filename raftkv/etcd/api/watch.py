@@ -55,7 +55,7 @@ _MAX_MESSAGE_REVISIONS = 1_000
 _CURRENT_REVISION = 0
 
 # Once a message reaches this size, the next revision starts a new message.
-_FULL_MESSAGE_BYTES = 1 << 20
+_TARGET_MESSAGE_BYTES = 1 << 20
 
 # Upper bound on an event's protobuf size, excluding its keys and rows.
 _EVENT_OVERHEAD_BYTES = 100
@@ -94,7 +94,7 @@ async def reject_watches(call: EtcdCall, error: GrpcError) -> None:
         async with asyncio.timeout_at(call.deadline_from_now):
             while (request := await call.receive()) is not None:
                 if request.HasField("create_request"):
-                    await call.send(_make_rejection_response(call, error.grpc_go_message))
+                    await call.send(_make_rejection_response(call, error.go_error_string))
                 await asyncio.sleep(0)
 
 
@@ -126,9 +126,9 @@ class _WatchSubscription:
     # ``database_watch`` only returns later changes.
     initial_changes: Sequence[Change]
     # Whether no event was sent since the last periodic progress notification was due.
-    is_idle_since_heartbeat: bool = True
+    is_idle: bool = True
     # The event loop time since which reads from the archive have been timing out.
-    blocked_since_s: float | None = None
+    archive_stalled_since_s: float | None = None
     archive_retry_timer: asyncio.TimerHandle | None = None
 
 
@@ -222,7 +222,7 @@ class _WatchStream:
         for subscription in subscriptions:
             while subscription.id in self._subscriptions and subscription.database_watch.position < revision:
                 await self._deliver_next_changes(subscription, until_revision=revision)
-                if subscription.blocked_since_s is not None:
+                if subscription.archive_stalled_since_s is not None:
                     return
         if not is_node_behind:
             await self._call.send({"header": self._call.make_header(revision), "watch_id": _NO_WATCH_ID})
@@ -238,14 +238,14 @@ class _WatchStream:
             return
         key_range = parse_key_range(key, request.range_end)
         # Tell ``record_audit_and_stats`` which keys are being watched.
-        call.operation = EtcdRange(*key_range)
-        compact_revision = database.etcd.client_compact_revision
+        call.audit_operation = EtcdRange(*key_range)
+        compact_revision = database.etcd.last_requested_compact_revision
         try:
             database.check_watch_limit(call.context.limits.max_watches)
             database_watch, initial_changes = self._open_database_watch(*key_range, request.start_revision)
         except (PermissionDenied, Unauthenticated, TooManyRequests, UserLimitExceeded) as error:
             call.record_audit_and_stats(to_grpc_error(error))
-            await call.send(_make_rejection_response(call, to_grpc_error(error).grpc_go_message))
+            await call.send(_make_rejection_response(call, to_grpc_error(error).go_error_string))
             return
         call.record_audit_and_stats()
         watch_id = request.watch_id or self._allocate_watch_id()
@@ -271,7 +271,7 @@ class _WatchStream:
     ) -> tuple[Watch, Sequence[Change]]:
         """Return a watch from ``start_revision`` on (0 means from now), and any changes to send first."""
         database = self._call.database
-        if start_revision > 0 and start_revision == database.etcd.client_compact_revision:
+        if start_revision > 0 and start_revision == database.etcd.last_requested_compact_revision:
             # etcd lets a watch start at the compacted revision, whose changes are stored separately.
             initial_changes = database.etcd.get_changes_at_compact_revision(start, end)
             if initial_changes is not None:
@@ -325,7 +325,7 @@ class _WatchStream:
         database_watch = subscription.database_watch
         await self._time_slicer.maybe_yield()
         # Send nothing if the cluster has started to require credentials, or become sharded, during the call.
-        while call.have_access_rules_changed:  # noqa: ASYNC110 - the server is about to abort the call
+        while call.is_no_longer_allowed:  # noqa: ASYNC110 - the server is about to abort the call
             await asyncio.sleep(_POLL_INTERVAL_S)
 
         # If the next changes aren't in memory, load them from the archive. This node may first have to fetch
@@ -341,7 +341,7 @@ class _WatchStream:
         except TimedOut as error:
             self._handle_archive_timeout(subscription, error)
             return
-        subscription.blocked_since_s = None
+        subscription.archive_stalled_since_s = None
 
         try:
             changes, has_more = database_watch.pull_changes(until_revision)
@@ -358,22 +358,24 @@ class _WatchStream:
             await self._cancel_compacted_watch(subscription, error.oldest_revision)
             return
         except (PermissionDenied, Unauthenticated) as error:
-            reason = to_grpc_error(error).grpc_go_message
+            reason = to_grpc_error(error).go_error_string
             await self._cancel_watch(subscription, call.make_header(), cancel_reason=reason)
             return
         if has_more:
             self._wake_watch(subscription.id)
         changes = [*subscription.initial_changes, *changes]
         subscription.initial_changes = ()
-        await self._send_as_events(subscription, changes, min(until_revision, database_watch.position))
+        await self._send_changes_in_batches(
+            subscription, changes, min(until_revision, database_watch.position)
+        )
         if database_watch.consume_heartbeat():
             await self._notify_progress_if_idle(subscription)
 
     async def _notify_progress_if_idle(self, subscription: _WatchSubscription) -> None:
         """Send the periodic progress notification, if the watch wants it, and is idle and up to date."""
         call = self._call
-        was_idle = subscription.is_idle_since_heartbeat
-        subscription.is_idle_since_heartbeat = True
+        was_idle = subscription.is_idle
+        subscription.is_idle = True
         if (
             was_idle
             and subscription.wants_progress
@@ -404,9 +406,12 @@ class _WatchStream:
     def _handle_archive_timeout(self, subscription: _WatchSubscription, error: TimedOut) -> None:
         """Schedule another archive read for this watch, or raise ``GrpcError`` to end the whole stream."""
         loop = asyncio.get_running_loop()
-        if subscription.blocked_since_s is None:
-            subscription.blocked_since_s = loop.time()
-        if self._call.needs_leader and loop.time() >= subscription.blocked_since_s + _MAX_ARCHIVE_WAIT_S:
+        if subscription.archive_stalled_since_s is None:
+            subscription.archive_stalled_since_s = loop.time()
+        if (
+            self._call.needs_leader
+            and loop.time() >= subscription.archive_stalled_since_s + _MAX_ARCHIVE_WAIT_S
+        ):
             raise GrpcError(StatusCode.UNAVAILABLE, f"raftkv: {error.detail}")
         if subscription.archive_retry_timer is not None:
             subscription.archive_retry_timer.cancel()
@@ -414,7 +419,7 @@ class _WatchStream:
             _ARCHIVE_RETRY_S, self._wake_watch, subscription.id
         )
 
-    async def _wait_for_cpu_and_memory(self, changes: Sequence[Change], *, with_previous: bool) -> None:
+    async def _acquire_send_capacity(self, changes: Sequence[Change], *, with_previous: bool) -> None:
         """Record the estimated size of ``changes``, and wait for the CPU time and memory to send them."""
         call = self._call
         context = call.context
@@ -435,7 +440,7 @@ class _WatchStream:
             await asyncio.sleep(_POLL_INTERVAL_S)
             await wait_for_time_slice()
 
-    async def _send_as_events(
+    async def _send_changes_in_batches(
         self, subscription: _WatchSubscription, changes: Sequence[Change], through_revision: int
     ) -> None:
         """Filter ``changes``, which must be complete up to ``through_revision``, and send them in messages.
@@ -446,7 +451,7 @@ class _WatchStream:
         """
         excluded_types = subscription.excluded_types
         with_previous = subscription.with_previous
-        await self._wait_for_cpu_and_memory(changes, with_previous=with_previous)
+        await self._acquire_send_capacity(changes, with_previous=with_previous)
         limits = self._call.context.limits
         max_fragment_bytes = limits.max_request_bytes if subscription.allows_fragments else float("inf")
 
@@ -466,7 +471,9 @@ class _WatchStream:
 
             event_bytes = _estimate_event_bytes(change, with_previous=with_previous)
             is_new_revision = revision != last_revision
-            is_message_full = revision_count == _MAX_MESSAGE_REVISIONS or message_bytes >= _FULL_MESSAGE_BYTES
+            is_message_full = (
+                revision_count == _MAX_MESSAGE_REVISIONS or message_bytes >= _TARGET_MESSAGE_BYTES
+            )
             is_fragment_full = message_bytes + event_bytes > max_fragment_bytes
             if (is_new_revision and is_message_full) or (events and is_fragment_full):
                 # Like etcd, report the store's revision in a message with the maximum number of revisions.
@@ -506,7 +513,7 @@ class _WatchStream:
         makes it miss some. Pass ``_CURRENT_REVISION`` only where etcd does so too: for a message of
         ``_MAX_MESSAGE_REVISIONS`` revisions.
         """
-        subscription.is_idle_since_heartbeat = False
+        subscription.is_idle = False
         call = self._call
         fields = {
             "header": call.make_header(header_revision),

@@ -184,7 +184,7 @@ def _fields_to_json(descriptor: Descriptor, fields: Fields) -> dict[str, Any]:
 @cache
 def _get_field_encoders(descriptor: Descriptor) -> dict[str, Converter]:
     return {
-        field.name: _make_list_converter_if_repeated(field, _make_field_encoder(field))
+        field.name: _wrap_converter_if_repeated(field, _make_field_encoder(field))
         for field in descriptor.fields
     }
 
@@ -206,7 +206,7 @@ def _make_field_encoder(field: Descriptor) -> Converter:
             return int if field.type == Field.TYPE_UINT32 else str
 
 
-def _make_list_converter_if_repeated(field: Descriptor, convert: Converter) -> Converter:
+def _wrap_converter_if_repeated(field: Descriptor, convert: Converter) -> Converter:
     if not field.is_repeated:
         return convert
     return lambda values: [convert(value) for value in _expect_type(list, "[]json.RawMessage", values)]
@@ -266,7 +266,7 @@ def _json_to_fields(descriptor: Descriptor, document: Any) -> Fields:
 def _get_field_decoders(descriptor: Descriptor) -> dict[str, tuple[str, Converter]]:
     """Map both spellings of each field (``range_end`` and ``rangeEnd``) to its name and its converter."""
     return {
-        name: (field.name, _make_list_converter_if_repeated(field, _make_field_decoder(field)))
+        name: (field.name, _wrap_converter_if_repeated(field, _make_field_decoder(field)))
         for field in descriptor.fields
         for name in (field.name, field.json_name)
     }

@@ -49,7 +49,7 @@ for _file in descriptor_pb2.FileDescriptorSet.FromString(DESCRIPTORS_PATH.read_b
 get_message_class = cache(message_factory.GetMessageClass)
 
 
-def find_message_class(name: str) -> Any:
+def get_message_class_by_name(name: str) -> Any:
     """Return the class for a full message name, such as ``mvccpb.KeyValue``."""
     return get_message_class(DESCRIPTOR_POOL.FindMessageTypeByName(name))
 

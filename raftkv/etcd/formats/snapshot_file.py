@@ -15,7 +15,7 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from raftkv.etcd.formats import bolt
-from raftkv.etcd.formats.messages import Message, find_message_class
+from raftkv.etcd.formats.messages import Message, get_message_class_by_name
 from raftkv.state_machine.store.row import pack_row, unpack_item
 
 KeyVersion = tuple[int, int, bytes, bytes | None]
@@ -40,8 +40,8 @@ _MESSAGE_REUSE_COUNT = 256
 _COMPACT_REVISION_KEYS = (b"finishedCompactRev", b"scheduledCompactRev")
 # The buckets that are written without any entries.
 _EMPTY_BUCKETS = (b"alarm", b"auth", b"authRoles", b"authUsers", b"cluster", b"members", b"members_removed")
-_KeyValue = find_message_class("mvccpb.KeyValue")
-_Lease = find_message_class("mvccpb.StoredLease")
+_KeyValue = get_message_class_by_name("mvccpb.KeyValue")
+_Lease = get_message_class_by_name("mvccpb.StoredLease")
 
 
 class EtcdSnapshotReader:
@@ -66,8 +66,8 @@ class EtcdSnapshotReader:
             int.from_bytes(meta.get(name, b"")[:_REVISION_NUMBER_BYTES]) for name in _COMPACT_REVISION_KEYS
         )
         self.requires_credentials = dict(self._reader.iter_bucket(b"auth")).get(b"authEnabled") == b"\1"
-        self.users = self._decode_bucket(b"authUsers", find_message_class("authpb.User"))
-        self.roles = self._decode_bucket(b"authRoles", find_message_class("authpb.Role"))
+        self.users = self._decode_bucket(b"authUsers", get_message_class_by_name("authpb.User"))
+        self.roles = self._decode_bucket(b"authRoles", get_message_class_by_name("authpb.Role"))
         # Maps each lease id to its TTL in seconds.
         self.lease_ttls_s = {lease.ID: lease.TTL for lease in self._decode_bucket(b"lease", _Lease)}
         self.key_version_count = self._reader.count_keys(KEY_BUCKET)
@@ -150,10 +150,10 @@ def make_snapshot_writer(
             KEY_BUCKET: lambda: encode_key_bucket(get_versions()),
             b"lease": encode_leases,
             b"meta": lambda: meta_pairs,
-            **dict.fromkeys(_EMPTY_BUCKETS, _no_entries),
+            **dict.fromkeys(_EMPTY_BUCKETS, _encode_empty_bucket),
         }
     )
 
 
-def _no_entries() -> Iterable[bolt.KeyValuePair]:
+def _encode_empty_bucket() -> Iterable[bolt.KeyValuePair]:
     return ()

@@ -53,7 +53,7 @@ def call_grpc(
             context = tls_loader.get_context()
             context.set_alpn_protocols(["h2"])
             connection = stack.enter_context(context.wrap_socket(connection, server_hostname=target.hostname))
-        yield from _iter_responses(url, _iter_http2_events(connection, http2))
+        yield from _iter_grpc_messages(url, _iter_http2_events(connection, http2))
 
 
 def _iter_http2_events(connection: socket.socket, http2: ngh2.Connection) -> Iterator[Any]:
@@ -71,7 +71,7 @@ def _iter_http2_events(connection: socket.socket, http2: ngh2.Connection) -> Ite
         raise ValueError(str(error)) from None
 
 
-def _iter_responses(url: str, events: Iterator[Any]) -> Iterator[bytes]:
+def _iter_grpc_messages(url: str, events: Iterator[Any]) -> Iterator[bytes]:
     """Reassemble gRPC messages from HTTP/2 events, and check the call's final status."""
     buffer = bytearray()
     for event in events:

@@ -23,7 +23,7 @@ from raftkv.client.errors import Unreachable
 from raftkv.client.sync.client import Client
 from raftkv.errors import BadRequest
 from raftkv.etcd.formats.json_format import JsonCodec
-from raftkv.etcd.formats.messages import find_message_class
+from raftkv.etcd.formats.messages import get_message_class_by_name
 from raftkv.etcd.formats.snapshot_file import EtcdSnapshotReader, KeyVersion
 from raftkv.etcd.importing.errors import EtcdSourceError, ImportFailed
 from raftkv.etcd.importing.security_check import (
@@ -33,7 +33,7 @@ from raftkv.etcd.importing.security_check import (
 )
 from raftkv.etcd.importing.source import EtcdSourceClient
 from raftkv.state_machine.commands.commands import encode
-from raftkv.state_machine.commands.cost import SHORT_COMMAND_STEPS
+from raftkv.state_machine.commands.cost import SHORT_COMMAND_COST
 from raftkv.state_machine.commands.etcd import (
     WILDCARD_IMPORT_ID,
     BeginImport,
@@ -49,11 +49,11 @@ from raftkv.state_machine.store.lease import MIN_TTL_MS
 from raftkv.state_machine.store.row import to_stored_key
 
 # The changes or leases per command are limited, so that an import doesn't noticeably delay other clients.
-_MAX_PART_CHANGES = SHORT_COMMAND_STEPS // 2
+_MAX_BATCH_CHANGES = SHORT_COMMAND_COST // 2
 
 # The higher limit for a command that contains only one revision.
-_MAX_SINGLE_REVISION_CHANGES = SHORT_COMMAND_STEPS
-_MAX_PART_BYTES = 1 << 20
+_MAX_SINGLE_REVISION_CHANGES = SHORT_COMMAND_COST
+_MAX_BATCH_BYTES = 1 << 20
 
 # Overhead per change, in addition to its key and row.
 _CHANGE_OVERHEAD_BYTES = 20
@@ -129,7 +129,7 @@ class EtcdImporter:
         self._notify = notify
         # A random positive number that distinguishes this import's parts from those of any other.
         self._import_id = 1 + secrets.randbits(62)
-        self._part_number = 0
+        self._command_number = 0
         self._compact_revision = 0
         # The snapshot from which ``finish`` copies users and roles. Set by ``import_snapshot``.
         self._accounts_snapshot: EtcdSnapshotReader
@@ -158,14 +158,14 @@ class EtcdImporter:
         # Each ``BeginImport`` removes some of the data that an interrupted import has left behind.
         has_leftover_data = True
         while has_leftover_data:
-            has_leftover_data = self._send_part(BeginImport())
+            has_leftover_data = self._send_command(BeginImport())
         self._warn_if_target_less_secure(snapshot, source)
         self._advance_compact_revision(snapshot.compact_revision)
         self._sync_leases(snapshot.lease_ttls_s)
         with self._show_progress("changes imported", snapshot.key_version_count) as advance:
             self._import_key_versions(snapshot.iter_key_versions(), advance)
         # Tell the cluster that the initial copy is complete.
-        self._send_part(FollowImport())
+        self._send_command(FollowImport())
 
     def _warn_if_target_less_secure(
         self, snapshot: EtcdSnapshotReader, source: EtcdSourceClient | None
@@ -176,7 +176,7 @@ class EtcdImporter:
         """
         etcd_settings = SecuritySettings(
             requires_credentials=snapshot.requires_credentials,
-            requires_certificates=None if source is None else source.probe_requires_certificates(),
+            requires_certificates=None if source is None else source.probe_client_cert_requirement(),
             uses_tls=None if source is None else source.uses_tls,
         )
         target_settings = probe_security_settings(self._client)
@@ -191,22 +191,22 @@ class EtcdImporter:
 
     def finish(self) -> None:
         """Finish the import, which makes the store writable, and then copy users and roles."""
-        self._send_part(FinishImport())
+        self._send_command(FinishImport())
         if self._accounts_snapshot.users or self._accounts_snapshot.roles:
             self._notify("Copying users and roles. If this is interrupted, run it again with --only-users.")
             self.copy_accounts(self._accounts_snapshot, may_exist=False)
 
     # -- sending commands ----------------------------------------------------------------------------------
 
-    def _send_part(self, part: ImportPart) -> bool:
+    def _send_command(self, part: ImportPart) -> bool:
         """Send the import's next command. Return True if its work is unfinished, so it must be repeated."""
-        self._part_number += 1
-        command = EtcdImport(self._import_id, self._part_number, part)
+        self._command_number += 1
+        command = EtcdImport(self._import_id, self._command_number, part)
         return self._client.imports.send(encode(command)).more
 
     def _advance_compact_revision(self, revision: int) -> None:
         if revision > self._compact_revision:
-            self._send_part(CompactImport(revision))
+            self._send_command(CompactImport(revision))
             self._compact_revision = revision
             self.copied_revision = max(self.copied_revision, revision)
 
@@ -220,15 +220,15 @@ class EtcdImporter:
             for lease_id, ttl_s in lease_ttls_s.items()
             if self.lease_ttls_s.get(lease_id) != ttl_s
         ]
-        for start in range(0, len(changed_ttls_ms), _MAX_PART_CHANGES):
-            self._send_part(ImportLeases(changed_ttls_ms[start : start + _MAX_PART_CHANGES]))
+        for start in range(0, len(changed_ttls_ms), _MAX_BATCH_CHANGES):
+            self._send_command(ImportLeases(changed_ttls_ms[start : start + _MAX_BATCH_CHANGES]))
         self.lease_ttls_s = lease_ttls_s
 
     def _import_key_versions(
         self, versions: Iterable[KeyVersion], advance: ProgressCallback = lambda _: None
     ) -> None:
-        for changes in _split_into_parts(versions):
-            self._send_part(ImportChanges(changes))
+        for changes in _split_into_batches(versions):
+            self._send_command(ImportChanges(changes))
             last_revision, _, _ = changes[-1]
             self.copied_revision = max(self.copied_revision, last_revision)
             self.change_count += len(changes)
@@ -293,7 +293,7 @@ class EtcdImporter:
         """Import a batch of queued revisions, and return whether there were any."""
         versions: list[KeyVersion] = []
         with suppress(queue.Empty):
-            while len(versions) < _MAX_PART_CHANGES:
+            while len(versions) < _MAX_BATCH_CHANGES:
                 # Wait only for the first revision.
                 item = change_queue.get(block=not versions, timeout=_WATCH_POLL_INTERVAL_S)
                 if isinstance(item, Exception):
@@ -310,7 +310,7 @@ class EtcdImporter:
         imported_roles = self._copy_roles(snapshot)
         self._copy_users(snapshot, imported_roles)
         if snapshot.requires_credentials:
-            self.has_enabled_auth = self._try_account_change(
+            self.has_enabled_auth = self._try_auth_request(
                 "the requirement to authenticate", path="enable", message_name=_EMPTY_PROTOBUF_MESSAGE
             )
 
@@ -319,7 +319,7 @@ class EtcdImporter:
         imported_roles = {"root"}
         for role in snapshot.roles:
             name = role.name.decode("utf-8", "replace")
-            if self._try_account_change(f"role {name}", path="role/add", message_name="NewRole", name=name):
+            if self._try_auth_request(f"role {name}", path="role/add", message_name="NewRole", name=name):
                 self.role_count += 1
                 imported_roles.add(name)
                 for permission in role.keyPermission:
@@ -328,7 +328,7 @@ class EtcdImporter:
                         "key": permission.key,
                         "range_end": permission.range_end,
                     }
-                    self._try_account_change(
+                    self._try_auth_request(
                         f"a permission of {name}", "role/grant", "GrantedPermission", name=name, perm=fields
                     )
         return imported_roles
@@ -341,22 +341,24 @@ class EtcdImporter:
                 "options": {"no_password": not password_hash},
                 "hashedPassword": password_hash,
             }
-            if self._try_account_change(f"user {name}", "user/add", "NewUser", name=name, **password_fields):
+            if self._try_auth_request(f"user {name}", "user/add", "NewUser", name=name, **password_fields):
                 self.user_count += 1
                 # NB: grant only imported roles. An existing role with the same name may have more
                 # permissions.
                 for role in sorted(imported_roles.intersection(user.roles)):
-                    self._try_account_change(
+                    self._try_auth_request(
                         f"role {role} of {name}", "user/grant", "GrantedRole", user=name, role=role
                     )
 
-    def _try_account_change(self, description: str, path: str, message_name: str, **fields: Any) -> bool:
+    def _try_auth_request(self, description: str, path: str, message_name: str, **fields: Any) -> bool:
         """Call etcd's Auth API on the target cluster, and return whether the call succeeded.
 
         ``path`` is relative to ``/v3/auth/``. The request is the protobuf message ``message_name`` with these
         ``fields``. A failure is added to ``skip_messages``, labeled with ``description``.
         """
-        body = JsonCodec().encode(find_message_class(f"etcdserverpb.{message_name}").DESCRIPTOR, fields)
+        body = JsonCodec().encode(
+            get_message_class_by_name(f"etcdserverpb.{message_name}").DESCRIPTOR, fields
+        )
         try:
             self._client.imports.change_account(path, body, may_exist=self._accounts_may_exist)
         except (BadRequest, Unreachable) as error:
@@ -365,7 +367,7 @@ class EtcdImporter:
         return True
 
 
-def _split_into_parts(versions: Iterable[KeyVersion]) -> Iterator[list[_Change]]:
+def _split_into_batches(versions: Iterable[KeyVersion]) -> Iterator[list[_Change]]:
     """Yield one batch of changes per command. A revision is split only if it is too large by itself."""
     batch: list[_Change] = []
     batch_bytes = 0
@@ -376,9 +378,9 @@ def _split_into_parts(versions: Iterable[KeyVersion]) -> Iterator[list[_Change]]
             if not key:
                 raise ImportFailed(f"etcd's data is corrupt: revision {revision} has an empty key")
             change_bytes = len(key) + len(row or b"") + _CHANGE_OVERHEAD_BYTES
-            max_batch_bytes = _MAX_PART_BYTES - change_bytes
+            max_batch_bytes = _MAX_BATCH_BYTES - change_bytes
             # If this change doesn't fit, flush the changes of earlier revisions.
-            if earlier_count and (len(batch) >= _MAX_PART_CHANGES or batch_bytes > max_batch_bytes):
+            if earlier_count and (len(batch) >= _MAX_BATCH_CHANGES or batch_bytes > max_batch_bytes):
                 yield batch[:earlier_count]
                 batch = batch[earlier_count:]
                 batch_bytes -= earlier_bytes

@@ -76,7 +76,7 @@ class EtcdSourceClient:
     def uses_tls(self) -> bool:
         return self._urls[0].startswith("https:")
 
-    def probe_requires_certificates(self) -> bool:
+    def probe_client_cert_requirement(self) -> bool:
         """Return whether the member that last responded rejects clients without a certificate."""
         if not (self.uses_tls and self._tls_settings.cert):
             return False
@@ -147,7 +147,7 @@ class EtcdSourceClient:
         try:
             for response in call_grpc(url, self._tls_loader, path, encoded_request, self._auth_token):
                 message = _CODEC.decode(method.output_type, response)
-                self._pin_or_check_cluster_id(url, message.header.cluster_id)
+                self._ensure_same_cluster(url, message.header.cluster_id)
                 yield message
         except EtcdSourceError as error:
             # Add a hint to authentication errors, such as "user name is empty".
@@ -161,7 +161,7 @@ class EtcdSourceClient:
             hint = "Use etcd's client port (usually 2379), and https:// if it has TLS"
             raise EtcdSourceError(f"{url} doesn't respond like etcd over gRPC. {hint}") from None
 
-    def _pin_or_check_cluster_id(self, url: str, cluster_id: int) -> None:
+    def _ensure_same_cluster(self, url: str, cluster_id: int) -> None:
         """Remember the first cluster id that a response includes, and reject any other."""
         if self._cluster_id == _NO_CLUSTER_ID:
             self._cluster_id = cluster_id

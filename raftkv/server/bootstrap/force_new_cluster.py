@@ -15,14 +15,14 @@ from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import NO_SNAPSHOT, Entry, EntryKind, SnapshotMeta, Term
 from raftkv.errors import FatalNodeError
 from raftkv.server.bootstrap.startup import load_snapshot_into_machine
-from raftkv.state_machine.engine.custom_machine import CustomStateUnsupported, KeysOnlyMachine
+from raftkv.state_machine.engine.custom_machine import CustomStateUnsupported, KvOnlyMachine
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import IDENTITY_NAME, read_identity
-from raftkv.storage.recovery import RecoveredLog, recover
+from raftkv.storage.recovery import RecoveredLog, recover_wal
 from raftkv.storage.segment import EXIT_CONFIG, EXIT_CORRUPT, FileOwner
 from raftkv.storage.snapshot_files import SnapshotStore
-from raftkv.storage.startup import choose_snapshot, recover_and_check_truncation
+from raftkv.storage.startup import choose_snapshot, recover_log_and_check_truncation
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class SurvivingNodeState:
     current_term: Term
 
 
-def read_surviving_node(
+def load_surviving_node_state(
     files: FileSystem, directory: Path, *, allow_shortened_log: bool = False
 ) -> SurvivingNodeState:
     """Replay a data directory, which the caller must have locked.
@@ -70,11 +70,11 @@ def _replay_data_dir(files: FileSystem, directory: Path, allow_shortened_log: bo
     if identity is None or not identity.cluster_id:
         problem = f"no member of a cluster has used it (there is no {IDENTITY_NAME} file with a cluster id)"
         raise FatalNodeError(f"{directory}: {problem}", EXIT_CORRUPT)
-    owner = identity.file_owner
+    owner = identity.file_header_ids
     if allow_shortened_log:
-        recovery = recover(files, directory, owner)
+        recovery = recover_wal(files, directory, owner)
     else:
-        recovery, _ = recover_and_check_truncation(files, directory, owner)
+        recovery, _ = recover_log_and_check_truncation(files, directory, owner)
     snapshots = SnapshotStore(files, directory, owner)
     log = recovery.log
     if log.is_repairing:
@@ -84,7 +84,7 @@ def _replay_data_dir(files: FileSystem, directory: Path, allow_shortened_log: bo
             EXIT_CORRUPT,
         )
     choice = choose_snapshot(snapshots, recovery)
-    machine = KeysOnlyMachine()
+    machine = KvOnlyMachine()
     last_applied = NO_SNAPSHOT
     cluster_ids: tuple[str, ...] = (owner.cluster_id,)
     if choice.snapshot is not None:

@@ -21,20 +21,20 @@ from typing import Any, Protocol
 from raftkv.base.logs import get_logger
 from raftkv.config import Config
 from raftkv.consensus.types import NodeId
-from raftkv.errors import FatalNodeError, format_one_line
+from raftkv.errors import FatalNodeError, format_error_line
 from raftkv.server.bootstrap.rules import (
     BootstrapRejected,
     InitialMember,
     RestorePoint,
     build_initial_cluster_state,
-    build_local_description,
+    build_local_member_info,
     choose_common_restore_time,
     cluster_creator_id,
     decode_bootstrap_message,
     encode_bootstrap_message,
     find_blocking_members,
     format_rejection_advice,
-    is_listed_in_cluster,
+    may_accept_initial_state,
 )
 from raftkv.state_machine.engine.restore import choose_unused_revision
 from raftkv.storage.bootstrap import InitialClusterState
@@ -56,7 +56,7 @@ MIN_BACKOFF_S = 0.05
 MAX_BACKOFF_S = 1.0
 
 
-class BootstrapPhase(Protocol):
+class BootstrapParticipant(Protocol):
     """The interface that a node exposes to peers, clients and probes before it belongs to a cluster.
 
     Implemented by ``ClusterBootstrap`` and ``restoring.RestoringPhase``.
@@ -121,11 +121,11 @@ class ClusterBootstrap:
             replaced_cluster_ids: The clusters that the node belonged to before that restore, newest first.
                 Only the creator's list is used, because 0.3.0 nodes reject new fields in bootstrap messages.
         """
-        self._local_description = build_local_description(config, identity, restore_point)
+        self._local_member = build_local_member_info(config, identity, restore_point)
         self._peer_addresses = {
             node: str(address) for node, address in config.cluster.items() if node != config.node_id
         }
-        self._creator_id = cluster_creator_id(self._local_description)
+        self._creator_id = cluster_creator_id(self._local_member)
         self._send_request = send_request
         self._create_log = create_log
         self._generate_id = generate_id
@@ -143,7 +143,7 @@ class ClusterBootstrap:
         self._received_descriptions: dict[NodeId, InitialMember] = {}
 
         # The initial members that responded to the latest poll.
-        self._responding_members: list[InitialMember] = []
+        self._responding_peers: list[InitialMember] = []
 
         self._wakeup = asyncio.Event()
 
@@ -173,7 +173,7 @@ class ClusterBootstrap:
                 identity = await self._create_log(new_cluster)
                 logger.info("Joined the new cluster", cluster_id=new_cluster.cluster_id)
                 return identity
-            if self._local_description.node == self._creator_id and not self.waiting_for:
+            if self._local_member.node == self._creator_id and not self.waiting_for:
                 return await self._create_cluster()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(backoff_s):
@@ -192,7 +192,7 @@ class ClusterBootstrap:
         message = decode_bootstrap_message(request)
         if self._announced_cluster is not None:
             return None
-        if isinstance(message, InitialClusterState) and self._can_accept_cluster(message):
+        if isinstance(message, InitialClusterState) and self._is_announcement_current(message):
             self._announced_cluster = message
             self._wakeup.set()
             if self._pending_poll is not None:
@@ -203,9 +203,9 @@ class ClusterBootstrap:
                 # The sender has started or changed, so poll again without waiting for the backoff.
                 self._received_descriptions[message.node] = message
                 self._wakeup.set()
-        return encode_bootstrap_message(self._local_description)
+        return encode_bootstrap_message(self._local_member)
 
-    def _can_accept_cluster(self, new_cluster: InitialClusterState) -> bool:
+    def _is_announcement_current(self, new_cluster: InitialClusterState) -> bool:
         """Return whether ``new_cluster`` lists this node's data directory, and the creator's if known.
 
         This rejects outdated announcements. Suppose that the creator announces a cluster from directory A,
@@ -213,9 +213,9 @@ class ClusterBootstrap:
         create another cluster. If the announcement from A arrives only now, it must not be accepted.
         """
         creator = self._received_descriptions.get(self._creator_id)
-        if not is_listed_in_cluster(new_cluster, self._local_description):
+        if not may_accept_initial_state(new_cluster, self._local_member):
             return False
-        return creator is None or is_listed_in_cluster(new_cluster, creator)
+        return creator is None or may_accept_initial_state(new_cluster, creator)
 
     async def _poll_for_new_cluster(self) -> InitialClusterState | None:
         """Poll the other initial members once, and return the new cluster, or None if none is reported.
@@ -224,7 +224,7 @@ class ClusterBootstrap:
         """
         if self._announced_cluster is not None:
             return self._announced_cluster
-        self._pending_poll = asyncio.ensure_future(self._query_all_members())
+        self._pending_poll = asyncio.ensure_future(self._poll_peers())
         try:
             # Don't await the future directly: cancellation of the poll by ``handle_bootstrap_request`` would
             # be indistinguishable from cancellation of this task.
@@ -233,26 +233,26 @@ class ClusterBootstrap:
             self._pending_poll.cancel()
         return self._announced_cluster if self._pending_poll.cancelled() else self._pending_poll.result()
 
-    async def _query_all_members(self) -> InitialClusterState | None:
+    async def _poll_peers(self) -> InitialClusterState | None:
         """Return the new cluster if a member reports it. Otherwise, update ``waiting_for`` and ``is_ready``.
 
         Raises ``ClusterExistsError`` or ``RestorePointMismatchError``.
         """
-        request = encode_bootstrap_message(self._local_description)
+        request = encode_bootstrap_message(self._local_member)
         responses = await asyncio.gather(
-            *(self._query_member(node, request) for node in self._peer_addresses)
+            *(self._send_to_peer(node, request) for node in self._peer_addresses)
         )
         poll_results: dict[NodeId, InitialMember | _FailureReason] = {}
         for node, response in zip(self._peer_addresses, responses, strict=True):
             if isinstance(response, BootstrapRejected):
                 if not self._is_cluster_being_replaced(response.cluster_id):
-                    raise ClusterExistsError(response, self._local_description, self._ancestor_cluster_ids)
+                    raise ClusterExistsError(response, self._local_member, self._ancestor_cluster_ids)
                 poll_results[node] = (
                     f"it is still in cluster {response.cluster_id}: restart it with the same options"
                 )
             elif isinstance(response, InitialClusterState):
                 # The creator's response may be a delayed one from before it lost its disk, so check it.
-                if node != self._creator_id or self._can_accept_cluster(response):
+                if node != self._creator_id or self._is_announcement_current(response):
                     self._announced_cluster = response
                     return response
                 poll_results[node] = "it has another data directory now"
@@ -272,21 +272,21 @@ class ClusterBootstrap:
 
     def _is_cluster_being_replaced(self, cluster_id: str) -> bool:
         """Return whether this node has restored a backup, and ``cluster_id`` predates that restore."""
-        fingerprint = self._local_description.restore_fingerprint
+        fingerprint = self._local_member.restore_fingerprint
         # The id of a restored cluster starts with this hash of the restore options.
         return bool(fingerprint) and not cluster_id.startswith(fingerprint)
 
     def _list_restored_peers(self) -> list[InitialMember]:
         """Return the peers that have restored a backup with the same options as this node."""
-        fingerprint = self._local_description.restore_fingerprint
-        return [peer for peer in self._responding_members if peer.restore_fingerprint == fingerprint]
+        fingerprint = self._local_member.restore_fingerprint
+        return [peer for peer in self._responding_peers if peer.restore_fingerprint == fingerprint]
 
     def _record_poll_results(self, poll_results: Mapping[NodeId, InitialMember | _FailureReason]) -> None:
         """Record which members have responded, and which are blocking the bootstrap."""
-        self._responding_members = [
+        self._responding_peers = [
             result for result in poll_results.values() if isinstance(result, InitialMember)
         ]
-        waiting_for = find_blocking_members(self._local_description, poll_results)
+        waiting_for = find_blocking_members(self._local_member, poll_results)
         if waiting_for and waiting_for != self.waiting_for:
             logger.info("Waiting for other members to create the cluster", waiting_for=waiting_for)
         self.waiting_for = waiting_for
@@ -296,21 +296,21 @@ class ClusterBootstrap:
     ) -> None:
         """Raise ``RestorePointMismatchError`` if this node must restore again to match its peers' data."""
         restore_time = choose_common_restore_time(
-            [self._local_description, *restored_peers],
+            [self._local_member, *restored_peers],
             restore_point,
             restores_latest=self._restores_to_end_of_backup,
         )
         if restore_time:
             raise RestorePointMismatchError(restore_time)
 
-    async def _query_member(
+    async def _send_to_peer(
         self, node: NodeId, request: bytes
     ) -> InitialMember | InitialClusterState | BootstrapRejected | _FailureReason:
         """Return the response from ``node``, or an error message if the request failed."""
         try:
             return decode_bootstrap_message(await self._send_request(self._peer_addresses[node], request))
         except (OSError, ValueError) as error:
-            return format_one_line(error)
+            return format_error_line(error)
 
     async def _create_cluster(self) -> NodeIdentity:
         """Create the cluster, persist it locally, and only then announce it. Runs on the creator only."""
@@ -320,9 +320,9 @@ class ClusterBootstrap:
         # so derive a higher one from the clock.
         if min_revision:
             min_revision = max(min_revision, choose_unused_revision(known_revision=0, now_s=time.time()))
-        initial_members = [self._local_description, *self._responding_members]
+        initial_members = [self._local_member, *self._responding_peers]
         # After a restore, this prefix of the id tells the new cluster apart from the one that it replaces.
-        fingerprint = self._local_description.restore_fingerprint
+        fingerprint = self._local_member.restore_fingerprint
         cluster_id = fingerprint + self._generate_id()[len(fingerprint) :]
         new_cluster = build_initial_cluster_state(
             initial_members, cluster_id, self._ancestor_cluster_ids, min_revision, self._replaced_cluster_ids
@@ -333,7 +333,7 @@ class ClusterBootstrap:
         logger.info(
             "Cluster created",
             cluster_id=new_cluster.cluster_id,
-            members=list(self._local_description.initial_members),
+            members=list(self._local_member.initial_members),
         )
         if self._restore_point is not None and not self._replaced_cluster_ids:
             logger.warning(
@@ -341,5 +341,5 @@ class ClusterBootstrap:
                 "clients that have used a later cluster than the backup's, such as that of a previous restore"
             )
         announcement = encode_bootstrap_message(new_cluster)
-        await asyncio.gather(*(self._query_member(node, announcement) for node in self._peer_addresses))
+        await asyncio.gather(*(self._send_to_peer(node, announcement) for node in self._peer_addresses))
         return identity

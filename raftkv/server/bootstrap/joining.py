@@ -25,9 +25,9 @@ import msgspec
 from raftkv.base.logs import get_logger
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
-from raftkv.errors import FatalNodeError, format_one_line
+from raftkv.errors import FatalNodeError, format_error_line
 from raftkv.server.bootstrap.discovery import ClusterDiscovery
-from raftkv.server.bootstrap.initial_members import BootstrapPhase, ClusterBootstrap, ClusterExistsError
+from raftkv.server.bootstrap.initial_members import BootstrapParticipant, ClusterBootstrap, ClusterExistsError
 from raftkv.server.bootstrap.rules import RestorePoint
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.storage.bootstrap import (
@@ -39,7 +39,7 @@ from raftkv.storage.bootstrap import (
 )
 from raftkv.storage.cluster_conflict import check_no_conflict_marker
 from raftkv.storage.files import FileSystem
-from raftkv.storage.identity import NodeIdentity, random_id, write_identity
+from raftkv.storage.identity import NodeIdentity, generate_hex_id, write_identity
 from raftkv.storage.segment import FileOwner
 
 logger = get_logger(__name__)
@@ -53,7 +53,7 @@ async def join_or_bootstrap(
     config: Config,
     files: FileSystem,
     discovery_context: AbstractAsyncContextManager[ClusterDiscovery],
-    on_waiting: Callable[[BootstrapPhase], None] = lambda phase: None,
+    on_waiting: Callable[[BootstrapParticipant], None] = lambda phase: None,
 ) -> NodeIdentity:
     """Join or bootstrap a cluster if necessary, and return the node's identity in it.
 
@@ -69,7 +69,7 @@ async def join_or_bootstrap(
         has_restored_data = bool(config.cluster and identity.starting_data)
         may_join = bool(config.join) and not has_restored_data
 
-        if may_join and await _should_join_instead_of_bootstrap(config, identity, discovery):
+        if may_join and await _should_skip_bootstrap(config, identity, discovery):
             return await _join_via_urls(config, files, identity, discovery)
         try:
             return await bootstrap_cluster(
@@ -82,9 +82,7 @@ async def join_or_bootstrap(
             return initialize_joining_node(config, files, identity, error.cluster_id, config.data_dir)
 
 
-async def _should_join_instead_of_bootstrap(
-    config: Config, identity: NodeIdentity, discovery: ClusterDiscovery
-) -> bool:
+async def _should_skip_bootstrap(config: Config, identity: NodeIdentity, discovery: ClusterDiscovery) -> bool:
     """Return whether a node with ``--join`` should skip the bootstrap, and join an existing cluster."""
     # Without other initial members to report that the cluster exists, a bootstrap could create a second one.
     has_initial_peers = len(config.cluster) > 1
@@ -147,7 +145,7 @@ async def bootstrap_cluster(
     files: FileSystem,
     identity: NodeIdentity,
     discovery: ClusterDiscovery,
-    on_waiting: Callable[[BootstrapPhase], None],
+    on_waiting: Callable[[BootstrapParticipant], None],
     *,
     directory: Path,
     restore_point: RestorePoint | None = None,
@@ -174,13 +172,13 @@ async def bootstrap_cluster(
         identity,
         send_request=discovery.query_initial_member,
         create_log=create_log,
-        generate_id=lambda: random_id(files),
+        generate_id=lambda: generate_hex_id(files),
         restore_point=restore_point,
         replaced_cluster_ids=replaced_cluster_ids,
     )
     if len(config.cluster) == 1:
         return await bootstrap.run()
-    async with discovery.serve_while_waiting(bootstrap):
+    async with discovery.serve_during_bootstrap(bootstrap):
         on_waiting(bootstrap)
         return await bootstrap.run()
 
@@ -204,9 +202,9 @@ async def _discover_cluster(
     """
     for url in urls:
         try:
-            cluster_id, addresses = parse_cluster_response(await discovery.fetch_cluster(url))
+            cluster_id, addresses = parse_cluster_response(await discovery.fetch_cluster_info(url))
         except (OSError, ValueError) as error:
-            reason = format_one_line(error)
+            reason = format_error_line(error)
             if logged_errors is not None and logged_errors.get(url) != reason:
                 logger.warning("Can't reach the cluster to join, retrying", url=url, reason=reason)
                 logged_errors[url] = reason

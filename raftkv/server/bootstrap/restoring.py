@@ -25,7 +25,7 @@ from raftkv.errors import FatalNodeError
 from raftkv.server.bootstrap import joining
 from raftkv.server.bootstrap.discovery import ClusterDiscovery
 from raftkv.server.bootstrap.initial_members import (
-    BootstrapPhase,
+    BootstrapParticipant,
     ClusterExistsError,
     RestorePointMismatchError,
 )
@@ -34,13 +34,13 @@ from raftkv.server.bootstrap.rules import (
     BootstrapRejected,
     InitialMember,
     RestorePoint,
-    build_local_description,
+    build_local_member_info,
     decode_bootstrap_message,
     encode_bootstrap_message,
 )
 from raftkv.storage.bootstrap import load_or_create_identity
 from raftkv.storage.files import FileSystem
-from raftkv.storage.identity import NodeIdentity, random_id, read_identity
+from raftkv.storage.identity import NodeIdentity, generate_hex_id, read_identity
 from raftkv.storage.segment import EXIT_UNUSABLE, translate_disk_errors
 from raftkv.storage.staging import (
     STAGING_NAME,
@@ -54,14 +54,14 @@ logger = get_logger(__name__)
 
 EXIT_NO_BACKUP = 66  # sysexits EX_NOINPUT
 
-_MARKER_NAME = "RESTORE"
+_STAGING_MARKER_NAME = "RESTORE"
 _RECEIPT_TIMEOUT_S = 20.0
 
 # The restore time that selects everything in the backup.
 _END_OF_BACKUP = ""
 
 
-class _CompletionMarker(msgspec.Struct, frozen=True):
+class _StagingCompleteMarker(msgspec.Struct, frozen=True):
     """The content of the marker file, which is written last and shows that the staged data is complete."""
 
     restore_fingerprint: str = msgspec.field(name="mark")
@@ -75,7 +75,7 @@ class _SubprocessFailedError(ChildProcessError):
 
 
 class RestoringPhase:
-    """The ``BootstrapPhase`` of a node that is reading the backup."""
+    """The ``BootstrapParticipant`` of a node that is reading the backup."""
 
     is_ready = False
 
@@ -91,7 +91,7 @@ async def restore_or_join(
     config: Config,
     files: FileSystem,
     discovery_context: AbstractAsyncContextManager[ClusterDiscovery],
-    on_waiting: Callable[[BootstrapPhase], None] = lambda phase: None,
+    on_waiting: Callable[[BootstrapParticipant], None] = lambda phase: None,
 ) -> NodeIdentity:
     """Run the restore that ``config`` requests, and return the node's identity in the restored cluster.
 
@@ -115,7 +115,7 @@ def _is_created_by_this_restore(config: Config, cluster_id: str) -> bool:
     A restored cluster's id starts with a fingerprint of the restore options, so even a member that joined
     later can tell.
     """
-    return cluster_id.startswith(config.restore_mark)
+    return cluster_id.startswith(config.restore_fingerprint)
 
 
 async def restore_in_subprocess(config: Config, directory: Path, restore_time: str) -> str:
@@ -135,7 +135,7 @@ async def restore_in_subprocess(config: Config, directory: Path, restore_time: s
         "group": config.restore_group or None,
         "bump-revision": config.restore_bump_revision,
         # The subprocess fails if this receipt shows that the restore was already done.
-        "unless-receipt": _receipt_name(config),
+        "unless-receipt": _build_receipt_name(config),
         "output": "json",
     }
     arguments = [f"--{name}={value}" for name, value in options.items() if value is not None]
@@ -157,7 +157,9 @@ async def write_restore_receipt(config: Config) -> None:
     """Record next to the backup that the restore is done, or log why that failed."""
     try:
         async with asyncio.timeout(_RECEIPT_TIMEOUT_S):
-            await _run_python_module("raftkv.backup.receipts", config.restore_from, _receipt_name(config))
+            await _run_python_module(
+                "raftkv.backup.receipts", config.restore_from, _build_receipt_name(config)
+            )
     except OSError as error:
         logger.warning(
             "The restore can't be recorded next to the backup. Remove the restore options, because they "
@@ -166,14 +168,14 @@ async def write_restore_receipt(config: Config) -> None:
         )
 
 
-def _receipt_name(config: Config) -> str:
+def _build_receipt_name(config: Config) -> str:
     """Return the name of the file that records this restore next to the backup (``backup/receipts.py``).
 
     The name includes a hash of an address, to distinguish clusters that restore the same backup. Only the
     address of the member with the lowest id is used, so that scaling the cluster doesn't change the name.
     """
     address = str(config.cluster[min(config.cluster)])
-    return f"{config.restore_mark}-{crc32(address.encode()):08x}"
+    return f"{config.restore_fingerprint}-{crc32(address.encode()):08x}"
 
 
 async def _run_python_module(module: str, *arguments: str) -> bytes:
@@ -212,7 +214,7 @@ class _StartupRestorer:
         config: Config,
         files: FileSystem,
         discovery: ClusterDiscovery,
-        on_waiting: Callable[[BootstrapPhase], None],
+        on_waiting: Callable[[BootstrapParticipant], None],
     ) -> None:
         self._config = config
         self._files = files
@@ -275,9 +277,9 @@ class _StartupRestorer:
         """Return the restore point of data that an earlier startup staged for this restore, or None."""
         with suppress(OSError, ValueError):
             marker = msgspec.json.decode(
-                self._files.read(self._staging_dir / _MARKER_NAME), type=_CompletionMarker
+                self._files.read(self._staging_dir / _STAGING_MARKER_NAME), type=_StagingCompleteMarker
             )
-            is_same_restore = marker.restore_fingerprint == self._config.restore_mark
+            is_same_restore = marker.restore_fingerprint == self._config.restore_fingerprint
             if is_same_restore and read_identity(self._files, self._staging_dir):
                 return marker.restore_point
         return None
@@ -289,9 +291,11 @@ class _StartupRestorer:
         restored. Raises ``ClusterExistsError`` if the restored cluster already exists.
         """
         config = self._config
-        fingerprint = self._config.restore_mark
+        fingerprint = self._config.restore_fingerprint
         # A query must identify its sender. No data is staged yet, so use a throwaway data directory id.
-        local_member = build_local_description(config, NodeIdentity(config.node_id, random_id(self._files)))
+        local_member = build_local_member_info(
+            config, NodeIdentity(config.node_id, generate_hex_id(self._files))
+        )
 
         async def query_member(address: str) -> BootstrapMessage | None:
             try:
@@ -329,21 +333,25 @@ class _StartupRestorer:
             )
         logger.info("Restoring the backup", backup=config.restore_from, moment=restore_time or "latest")
         discard_staged_data(config.data_dir)
-        async with self._discovery.serve_while_waiting(phase):
+        async with self._discovery.serve_during_bootstrap(phase):
             self._on_waiting(phase)
             restored_time = await restore_in_subprocess(config, self._staging_dir, restore_time)
-            restore_point = RestorePoint(restored_time, is_end=restore_time == _END_OF_BACKUP)
-        self._write_marker_file(restore_point)
+            restore_point = RestorePoint(restored_time, is_end_of_backup=restore_time == _END_OF_BACKUP)
+        self._mark_staging_complete(restore_point)
         logger.info("Restored the backup", moment=restore_point.time or "the backup's only point in time")
         return restore_point
 
-    def _write_marker_file(self, restore_point: RestorePoint) -> None:
+    def _mark_staging_complete(self, restore_point: RestorePoint) -> None:
         """Durably record that the staged data is complete."""
-        path = self._staging_dir / _MARKER_NAME
+        path = self._staging_dir / _STAGING_MARKER_NAME
         with translate_disk_errors(path, "writing the file"):
             file = self._files.create(path)
             try:
-                file.append(msgspec.json.encode(_CompletionMarker(self._config.restore_mark, restore_point)))
+                file.append(
+                    msgspec.json.encode(
+                        _StagingCompleteMarker(self._config.restore_fingerprint, restore_point)
+                    )
+                )
                 file.sync()
             finally:
                 file.close()

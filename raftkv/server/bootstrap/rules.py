@@ -94,7 +94,7 @@ class RestorePoint:
     time: str
 
     # Whether the backup was restored to its end, which may include writes after ``time``.
-    is_end: bool
+    is_end_of_backup: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +117,7 @@ BootstrapMessage = InitialMember | InitialClusterState | BootstrapRejected
 # -- creating the cluster ----------------------------------------------------------------------------------
 
 
-def build_local_description(
+def build_local_member_info(
     config: Config, identity: NodeIdentity, restore_point: RestorePoint | None = None
 ) -> InitialMember:
     """Return the message that this node sends to the other initial members."""
@@ -129,7 +129,7 @@ def build_local_description(
         initial_members=tuple(sorted(config.cluster)),
         checksum="" if restored_data is None else restored_data.checksum,
         level=FEATURE_LEVEL,
-        restore="" if restore_point is None else config.restore_mark,
+        restore="" if restore_point is None else config.restore_fingerprint,
         moment="" if restore_point is None else restore_point.time,
     )
 
@@ -188,7 +188,7 @@ def choose_common_restore_time(
         return None
 
     # A restore to the end of the backup doesn't stop exactly at its timestamp.
-    if local_point.is_end or local_point.time != common_time:
+    if local_point.is_end_of_backup or local_point.time != common_time:
         return common_time
     return None
 
@@ -229,7 +229,7 @@ def build_initial_cluster_state(
     return InitialClusterState(cluster_id, dict(voters_and_addresses.addresses), tuple(entries), min_revision)
 
 
-def is_listed_in_cluster(initial_state: InitialClusterState, initial_member: InitialMember) -> bool:
+def may_accept_initial_state(initial_state: InitialClusterState, initial_member: InitialMember) -> bool:
     """Return whether the first entries of ``initial_state`` list the data directory of ``initial_member``.
 
     A response to a late member may omit the entries (see ``decide_admission``). The result is then True,

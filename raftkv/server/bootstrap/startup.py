@@ -35,14 +35,14 @@ from raftkv.storage.discard_marker import DiscardedLogError
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import NodeIdentity, format_member_replacement_advice, record_incarnation
 from raftkv.storage.manifest import try_read_manifest
-from raftkv.storage.repair import execute_repair, plan_repair, remove_discarded_files
+from raftkv.storage.repair import execute_repair, finish_discarding_log_and_snapshots, plan_repair
 from raftkv.storage.salvage import UnrepairableLogError
 from raftkv.storage.segment import (
     EXIT_CONFIG,
     EXIT_CORRUPT,
     CorruptionError,
-    corruption_error,
-    newer_format_error,
+    make_corruption_error,
+    make_newer_format_error,
     parse_segment_names,
 )
 from raftkv.storage.snapshot_files import SnapshotStore
@@ -103,10 +103,10 @@ def load_startup_state(
     directory = config.data_dir
     _check_log_exists(files, config, identity)
     storage, repaired_corruption = _open_or_repair_storage(config, files, identity)
-    corruption_findings = _report_corruption(storage, repaired_corruption)
+    corruption_findings = _log_and_list_corruption(storage, repaired_corruption)
 
     machine = KvMachine() if machine is None else machine
-    machine.work_limit = config.work_limit
+    machine.work_limit = config.effective_work_budget
     last_applied = storage.snapshot or NO_SNAPSHOT
     recovered_log = storage.recovery.log
     entry_count = len(recovered_log.entries)
@@ -134,7 +134,7 @@ def load_startup_state(
     _log_recovery_summary(config, storage, last_applied, entry_count)
 
     latest_membership = MembershipHistory(membership, last_applied.index, recovered_log.entries).current
-    registered_number = _registered_incarnation_number(latest_membership, identity)
+    registered_number = _get_registered_incarnation_number(latest_membership, identity)
     try:
         identity = record_incarnation(files, directory, identity, storage.wal.incarnation, registered_number)
     except FatalNodeError:
@@ -158,7 +158,7 @@ def load_startup_state(
     )
 
 
-def _report_corruption(storage: OpenedStorage, repaired_corruption: str | None) -> tuple[str, ...]:
+def _log_and_list_corruption(storage: OpenedStorage, repaired_corruption: str | None) -> tuple[str, ...]:
     """Log corrupt snapshots and a corrupt manifest. Return the descriptions for the node's status."""
     for reason in storage.quarantine_reasons:
         logger.error("Snapshot is damaged: renamed it, using an older one", where=reason)
@@ -169,9 +169,9 @@ def _report_corruption(storage: OpenedStorage, repaired_corruption: str | None) 
     return findings
 
 
-def _registered_incarnation_number(membership: Membership, identity: NodeIdentity) -> int:
+def _get_registered_incarnation_number(membership: Membership, identity: NodeIdentity) -> int:
     """Return the number of this node's latest startup that the cluster has registered, or 0 if none."""
-    registered = membership.get_incarnation(identity.file_owner.node_id)
+    registered = membership.get_incarnation(identity.file_header_ids.node_id)
 
     # Until a new member has caught up, its log may list a former member with the same node id.
     if registered is None or registered.directory != identity.directory:
@@ -182,7 +182,7 @@ def _registered_incarnation_number(membership: Membership, identity: NodeIdentit
 def _check_log_exists(files: FileSystem, config: Config, identity: NodeIdentity) -> None:
     """Raise ``FatalNodeError`` if the data directory has neither a WAL segment nor a valid WAL manifest."""
     directory = config.data_dir
-    owner = identity.file_owner
+    owner = identity.file_header_ids
     if parse_segment_names(files.list_directory(directory)):
         return
     manifest, _ = try_read_manifest(files, directory, owner)
@@ -202,7 +202,7 @@ def _open_or_repair_storage(
     Return the storage, and a description of the corruption that was repaired, if any.
     """
     directory = config.data_dir
-    owner = identity.file_owner
+    owner = identity.file_header_ids
     open_node_storage = partial(
         open_storage,
         files,
@@ -225,7 +225,7 @@ def _open_or_repair_storage(
     # reported as corruption.
     is_log_discarded = isinstance(corruption, DiscardedLogError)
     if is_log_discarded:
-        remove_discarded_files(files, directory, owner)
+        finish_discarding_log_and_snapshots(files, directory, owner)
     try:
         repair_plan = plan_repair(files, directory, identity)
     except UnrepairableLogError as repair_error:
@@ -284,10 +284,10 @@ def load_snapshot_into_machine(
         except StateMachineMismatch as error:
             raise FatalNodeError(f"{reader.path}: {error}. The data is intact", EXIT_CONFIG) from error
         except UnknownSnapshotVersion as error:
-            raise newer_format_error(reader.path, offset, str(error)) from error
+            raise make_newer_format_error(reader.path, offset, str(error)) from error
         except ValueError as error:
             # The checksums matched, so the content was already invalid when it was written.
-            raise corruption_error(reader.path, offset, str(error)) from error
+            raise make_corruption_error(reader.path, offset, str(error)) from error
         return membership, reader.offset
 
 

@@ -64,7 +64,7 @@ class CorruptionMonitor:
         )
         self._scrub_count = 0
 
-        self._pre_repair_log_may_exist = True
+        self._quarantined_log_may_exist = True
 
         self._scrubbed_bytes = 0
 
@@ -72,7 +72,7 @@ class CorruptionMonitor:
     def should_run(self) -> bool:
         """Whether ``run`` is needed: scrubbing or repairs are enabled, or a repair is in progress."""
         config = self._context.config
-        return config.repair or config.scrub_interval_s > 0 or self._node.is_repairing
+        return config.repair or config.scrub_interval_s > 0 or self._node.is_repairing_log
 
     def status(self) -> ScrubStatus:
         """Return the scrubbing section of the node's status."""
@@ -89,8 +89,8 @@ class CorruptionMonitor:
         await self._wait_for_repair_and_clean_up()
         while interval_s := self._context.config.scrub_interval_s:
             await asyncio.sleep(min(interval_s, _MAX_RETRY_DELAY_S) if self._corrupt_paths else interval_s)
-            if self._pre_repair_log_may_exist:
-                await self._remove_pre_repair_log()
+            if self._quarantined_log_may_exist:
+                await self._remove_quarantined_log()
             try:
                 await self._scrub()
                 if self._corrupt_paths:
@@ -100,22 +100,22 @@ class CorruptionMonitor:
 
     async def _wait_for_repair_and_clean_up(self) -> None:
         """Wait until the node has recovered any entries that it lost, then remove the quarantined log."""
-        if self._node.is_repairing:
+        if self._node.is_repairing_log:
             logger.warning(
                 "This node lacks entries because of damage or a full disk, and waits for a leader that has "
                 "them. Until then it can't lead, and votes only for nodes that have them",
                 last_index=self._node.log.last_index,
             )
-            while self._node.is_repairing:  # noqa: ASYNC110 - no event to wait for
+            while self._node.is_repairing_log:  # noqa: ASYNC110 - no event to wait for
                 await asyncio.sleep(_POLL_INTERVAL_S)
             logger.info("Repair complete", last_index=self._node.log.last_index)
-        await self._remove_pre_repair_log()
+        await self._remove_quarantined_log()
 
-    async def _remove_pre_repair_log(self) -> None:
+    async def _remove_quarantined_log(self) -> None:
         """Remove the log segments that a repair has quarantined. A failure is retried before each scrub."""
         try:
             await self._io_thread.run(lambda: remove_quarantined_segments(self._files, self._directory))
-            self._pre_repair_log_may_exist = False
+            self._quarantined_log_may_exist = False
         except FatalNodeError as error:
             logger.error("Can't remove the damaged log", reason=str(error))
 
@@ -183,14 +183,14 @@ class CorruptionMonitor:
         end_index = log.last_index
         while replica.last_applied < min(end_index, log.last_index):  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(_POLL_INTERVAL_S)
-        await self._snapshots.replace_log_with_snapshot()
+        await self._snapshots.replace_wal_with_snapshot()
         await self._wait_for_log_writer()
 
     async def _wait_for_log_writer(self) -> None:
         """Wait until the WAL writer thread has finished all operations queued so far."""
         done = asyncio.Event()
         # Index 0 drops no entries, so this call serves as a barrier.
-        self._context.log_writer.finalize_and_remove_through(Index(0), done.set)
+        self._context.log_writer.compact_through(Index(0), done.set)
         await done.wait()
 
     def _list_data_dir(self) -> list[str]:

@@ -32,7 +32,7 @@ _ARCHIVE_UNUSABLE_FIELD = "history_blocked"
 _MAX_REPORT_AGE_MS = 5_000.0
 
 
-class ArchiveCoverage(NamedTuple):
+class MemberArchiveCoverage(NamedTuple):
     """The extent and size of a member's archive. The defaults describe a member without an archive."""
 
     # The member has the changes after this revision.
@@ -50,8 +50,8 @@ class ArchiveCoverage(NamedTuple):
 
 def find_removal_blocker(
     leaving_id: NodeId,
-    leaving_coverage: ArchiveCoverage,
-    staying_coverages: Mapping[NodeId, ArchiveCoverage | None],
+    leaving_coverage: MemberArchiveCoverage,
+    staying_coverages: Mapping[NodeId, MemberArchiveCoverage | None],
 ) -> RemovalBlocker | None:
     """Return the reason why the member ``leaving_id`` can't be removed, or None if it can.
 
@@ -100,7 +100,7 @@ class ArchiveHandoverGuard:
         self._context = context
         self._node = context.replica.node
         self._archive = archive
-        self._node.set_removal_check(self.find_membership_change_blocker)
+        self._node.set_member_removal_check(self.find_membership_change_blocker)
 
     def status_fields(self) -> dict[str, Any]:
         """Return the status report fields that describe the local archive's coverage."""
@@ -109,7 +109,7 @@ class ArchiveHandoverGuard:
             report[_ARCHIVE_UNUSABLE_FIELD] = True
         return report
 
-    def replacement_blocker_fields(self, node: NodeId) -> dict[str, str]:
+    def describe_replacement_blocker(self, node: NodeId) -> dict[str, str]:
         """Return the member list field that explains why the learner ``node`` can't replace a member yet.
 
         The field is "blocked" if an operator must intervene, and "waiting" otherwise. The result is empty if
@@ -133,8 +133,8 @@ class ArchiveHandoverGuard:
         local_id = self._node.node_id
 
         # A leaving member that is dead or reports no coverage is omitted: it has nothing to hand over.
-        leaving_coverages: dict[NodeId, ArchiveCoverage] = {}
-        staying_coverages: dict[NodeId, ArchiveCoverage | None] = {}
+        leaving_coverages: dict[NodeId, MemberArchiveCoverage] = {}
+        staying_coverages: dict[NodeId, MemberArchiveCoverage | None] = {}
         if local_id in target.members:
             staying_coverages[local_id] = _parse_usable_coverage(self.status_fields())
         else:
@@ -156,13 +156,13 @@ class ArchiveHandoverGuard:
                     return blocker
         return None
 
-    def _local_coverage(self) -> ArchiveCoverage:
+    def _local_coverage(self) -> MemberArchiveCoverage:
         if (archive := self._archive) is None:
-            return ArchiveCoverage()
+            return MemberArchiveCoverage()
         after_revision, is_fetching = archive.coverage
         has_changes = after_revision < self._context.machine.store.revision
         size_bytes = archive.size_bytes if has_changes else 0
-        return ArchiveCoverage(after_revision, is_fetching, size_bytes, int(archive.limit_bytes))
+        return MemberArchiveCoverage(after_revision, is_fetching, size_bytes, int(archive.size_limit_bytes))
 
     def _is_peer_caught_up(self, peer: PeerView) -> bool:
         """Return whether the peer has applied enough of the log for its reported coverage to be reliable.
@@ -179,14 +179,14 @@ def _is_alive(peer: PeerView) -> bool:
     return peer.connected if peer.status_age_ms is None else peer.status_age_ms <= _MAX_REPORT_AGE_MS
 
 
-def _parse_coverage(report: Mapping[str, Any]) -> ArchiveCoverage | None:
+def _parse_coverage(report: Mapping[str, Any]) -> MemberArchiveCoverage | None:
     """Return the coverage in a status report, or None if it is missing or invalid."""
     with suppress(msgspec.ValidationError):
-        return msgspec.convert(report.get(_COVERAGE_FIELD), ArchiveCoverage)
+        return msgspec.convert(report.get(_COVERAGE_FIELD), MemberArchiveCoverage)
     return None
 
 
-def _parse_usable_coverage(report: Mapping[str, Any]) -> ArchiveCoverage | None:
+def _parse_usable_coverage(report: Mapping[str, Any]) -> MemberArchiveCoverage | None:
     """Like ``_parse_coverage``, but treat an unusable archive as having no history, and still fetching."""
     coverage = _parse_coverage(report)
     if coverage is not None and report.get(_ARCHIVE_UNUSABLE_FIELD):

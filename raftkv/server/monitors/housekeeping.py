@@ -53,9 +53,9 @@ class LeaderHousekeeper:
         self._should_drop_history = False
 
         # By the event loop's clock. None while a majority of the members has disk space.
-        self._low_space_since_s: float | None = None
+        self._out_of_space_since_s: float | None = None
 
-    def after_turn(self) -> None:
+    def log_feature_level_if_changed(self) -> None:
         """Log the feature level if it has changed. Called after the node has applied entries."""
         if self._machine.feature_level != self._logged_feature_level:
             self._logged_feature_level = self._machine.feature_level
@@ -71,17 +71,17 @@ class LeaderHousekeeper:
         restarting one member while another member's disk is full doesn't lose the history.
         """
         if not is_cluster_out_of_space:
-            self._low_space_since_s = None
+            self._out_of_space_since_s = None
             self._should_drop_history = False
             return
         now_s = asyncio.get_running_loop().time()
-        if self._low_space_since_s is None:
-            self._low_space_since_s = now_s
+        if self._out_of_space_since_s is None:
+            self._out_of_space_since_s = now_s
         voters = self._node.membership.voters
         are_all_voters_connected = all(
             peer.connected for peer in self._context.network.get_peer_views() if peer.node in voters
         )
-        is_grace_over = now_s - self._low_space_since_s >= _RESTART_GRACE_S
+        is_grace_over = now_s - self._out_of_space_since_s >= _RESTART_GRACE_S
         self._should_drop_history = are_all_voters_connected or is_grace_over
 
     async def run(self, interval_s: float) -> None:

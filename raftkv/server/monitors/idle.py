@@ -102,7 +102,7 @@ class IdleMonitor:
                 self._catch_up_barrier = barrier
                 self._catch_up_deadline_s = now_s + _CATCH_UP_WAIT_FACTOR * self._node.timing.pace_ms / 1000
 
-    async def before_stale_read(self, deadline: float) -> None:
+    async def catch_up_for_stale_read(self, deadline: float) -> None:
         """Record client activity, and wait briefly for any entries that the leader has deferred."""
         self.on_client_activity()
         if self._catch_up_barrier is None:

@@ -56,7 +56,7 @@ class MemberTracker:
         self._peer_address = context.config.peer_address
 
         self._on_removed = on_removed
-        self._was_member = _was_ever_member(self._node)
+        self._has_ever_been_member = _was_ever_member(self._node)
 
         # Set while this node appears to be removed.
         self._pending_removal: _PendingRemoval | None = None
@@ -68,7 +68,7 @@ class MemberTracker:
         self._register_task: asyncio.Task[None] | None = None
         self._logged_roles: dict[str, list[NodeId]] = {}
 
-        self._last_register_error = ""
+        self._last_logged_register_error = ""
 
         self._has_logged_id_conflict = False
 
@@ -82,11 +82,11 @@ class MemberTracker:
 
         Before that entry, the log's membership is either empty or outdated.
         """
-        return self._was_member or self.is_member
+        return self._has_ever_been_member or self.is_member
 
     def start(self) -> None:
         self._update_peer_connections()
-        if not (self.has_been_added or self._node.is_repairing or self._context.config.add_self):
+        if not (self.has_been_added or self._node.is_repairing_log or self._context.config.add_self):
             local_id = self._node.node_id
             logger.info(
                 "Waiting to be added to the cluster", run=f"raftkv member add {local_id} {self._peer_address}"
@@ -97,12 +97,12 @@ class MemberTracker:
             self._register_task.cancel()
             await asyncio.gather(self._register_task, return_exceptions=True)
 
-    def after_turn(self, ready: Ready) -> None:
+    def handle_membership_change(self, ready: Ready) -> None:
         """If ``ready`` has a new membership, log it and update the peer connections."""
         membership = ready.membership
         if membership is None:
             return
-        self._was_member = self._was_member or self.is_member
+        self._has_ever_been_member = self._has_ever_been_member or self.is_member
         roles = {
             "voters": list(membership.voters),
             "learners": [learner.node for learner in membership.learners],
@@ -118,7 +118,7 @@ class MemberTracker:
 
         # The new membership may have added this node back, in which case this call cancels the pending stop.
         if self._pending_removal is not None:
-            self._update_removal_state()
+            self._handle_own_removal()
 
     def reconcile(self) -> None:
         """Handle replaced members, and this node's removal and registration.
@@ -129,9 +129,9 @@ class MemberTracker:
         if replaced != self._replaced_members:
             self._replaced_members = replaced
             self._update_peer_connections()
-        self._update_removal_state()
+        self._handle_own_removal()
         self._maybe_register_incarnation()
-        self._warn_if_id_in_use()
+        self._log_node_id_conflict_once()
 
     def _update_peer_connections(self) -> None:
         """Connect to the members of the latest membership, whether or not it is committed."""
@@ -145,7 +145,7 @@ class MemberTracker:
         incarnations = (dict(membership.incarnations) | self._replaced_members) if verifies_peers else {}
         self._network.set_peers(addresses, local_address, incarnations)
 
-    def _update_removal_state(self) -> None:
+    def _handle_own_removal(self) -> None:
         """Reject requests while this node appears to be removed, and stop it after the grace period.
 
         A node that is catching up may apply an old removal, and then an entry that adds it back. The grace
@@ -155,11 +155,13 @@ class MemberTracker:
             return
         node = self._node
         applied_index = self._context.replica.last_applied
-        is_removed = self._was_member and not self.is_member and applied_index >= node.membership_index
+        is_removed = (
+            self._has_ever_been_member and not self.is_member and applied_index >= node.membership_index
+        )
 
         # A node that is repairing its log doesn't stop, because the corrupt log may end between the node's
         # removal and the entry that adds it back.
-        if not is_removed or node.is_repairing:
+        if not is_removed or node.is_repairing_log:
             self._cancel_pending_removal()
             return
         now_s = asyncio.get_running_loop().time()
@@ -206,7 +208,7 @@ class MemberTracker:
                 self._try_commit_registration(RegisterIncarnation(node.node_id, address, incarnation))
             )
 
-    def _warn_if_id_in_use(self) -> None:
+    def _log_node_id_conflict_once(self) -> None:
         """Log an error, once, if the members reject this node because its id belongs to another node.
 
         Nothing is logged with ``--add-self``, which resolves the conflict automatically.
@@ -227,12 +229,12 @@ class MemberTracker:
         try:
             await self._driver.change_members(registration, force=False, deadline=deadline)
         except RaftkvError as error:
-            if str(error) != self._last_register_error:
-                self._last_register_error = str(error)
+            if str(error) != self._last_logged_register_error:
+                self._last_logged_register_error = str(error)
                 logger.warning("Connecting to the cluster failed, retrying", reason=str(error))
             await asyncio.sleep(_REGISTER_RETRY_S)
         else:
-            self._last_register_error = ""
+            self._last_logged_register_error = ""
             logger.info("Connected to the cluster", peer_address=registration.address)
 
     # -- status --------------------------------------------------------------------------------------------
@@ -264,12 +266,12 @@ class MemberTracker:
             row: dict[str, Any] = {
                 "id": member,
                 "address": membership.get_address(member) or (peer.address if peer else self._peer_address),
-                "role": _member_role(membership, member, node.leader),
+                "role": _get_member_role(membership, member, node.leader),
                 "match_index": match_index,
                 "lag": None if match_index is None else max(0, node.commit_index - match_index),
                 "healthy": is_self or self._is_peer_responsive(peer, progress, now_ms),
                 "version": version if type(version) is str else None,
-                **_promotion_fields(membership, member),
+                **_build_learner_fields(membership, member),
             }
             if peer is not None and peer.rejection_reason:
                 row["rejected"] = peer.rejection_reason
@@ -293,7 +295,7 @@ class MemberTracker:
 def _was_ever_member(node: ConsensusNode) -> bool:
     """Return whether this node appears in any membership in its in-memory log or snapshot."""
     local_id = node.node_id
-    if any(local_id in membership.members for membership in node.possible_memberships):
+    if any(local_id in membership.members for membership in node.committed_and_pending_memberships):
         return True
     log = node.log
     entries = log.slice(Index(log.boundary.index + 1), max_bytes=_UNLIMITED_BYTES)
@@ -309,7 +311,7 @@ def _estimate_match_index(progress: Progress | None, report: Mapping[str, Any]) 
     return last_index if type(last_index) is int else None
 
 
-def _member_role(membership: Membership, member: NodeId, leader: NodeId | None) -> str:
+def _get_member_role(membership: Membership, member: NodeId, leader: NodeId | None) -> str:
     if member == leader:
         return "leader"
     if membership.get_learner(member) is not None:
@@ -317,7 +319,7 @@ def _member_role(membership: Membership, member: NodeId, leader: NodeId | None) 
     return "voter" if member in membership.voters else "leaving"
 
 
-def _promotion_fields(membership: Membership, member: NodeId) -> dict[str, Any]:
+def _build_learner_fields(membership: Membership, member: NodeId) -> dict[str, Any]:
     """Return a learner's extra fields for the member list. Empty for any other member."""
     learner = membership.get_learner(member)
     return {} if learner is None else {"promote": learner.promote, "replaces": learner.replaces}

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from raftkv.base.logs import get_logger
 from raftkv.consensus.quorum import majority_size
 from raftkv.consensus.types import Index, Membership, NodeId
-from raftkv.database.status import MemoryReport, MemoryStatus
+from raftkv.database.status import LogMemoryReport, MemoryStatus
 from raftkv.database.types import KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, Quota
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
@@ -29,7 +29,7 @@ from raftkv.server.snapshots.coordinator import SnapshotCoordinator
 logger = get_logger(__name__)
 
 
-# Fields of the ``MemoryReport`` that is sent to peers.
+# Fields of the ``LogMemoryReport`` that is sent to peers.
 _AT_LIMIT_FIELD: Final = "log_at_limit"
 _BLOCKS_CLUSTER_WRITES_FIELD: Final = "log_full"
 
@@ -81,7 +81,7 @@ class MemoryMonitor:
             self._apply_budget(smallest.size_bytes, smallest.member)
         self._commit_index_samples.append(consensus.commit_index)
         self._update_backpressure()
-        self.after_turn()
+        self.refresh_usage()
 
     def _apply_budget(self, memory_bytes: int, member: NodeId) -> None:
         """Divide ``memory_bytes``, the memory of ``member``, among the log, the history and the store."""
@@ -93,7 +93,7 @@ class MemoryMonitor:
             self.quota.limiting_member = member
             logger.info("Quota set from the smallest member", quota_bytes=budget.store_bytes, member=member)
 
-    def after_turn(self) -> None:
+    def refresh_usage(self) -> None:
         """Update the quota's overhead estimate and the backpressure, after entries have been applied."""
         quota = self.quota
         machine = self._context.machine
@@ -102,7 +102,7 @@ class MemoryMonitor:
             key_overhead = KEY_OVERHEAD_BYTES * len(machine.store)
             lease_overhead = LEASE_OVERHEAD_BYTES * len(machine.leases)
             quota.overhead_bytes = key_overhead + lease_overhead
-        if self._is_log_at_limit or self._snapshots.is_log_at_limit:
+        if self._is_log_at_limit or self._snapshots.is_log_over_soft_limit:
             self._update_backpressure()
 
     def _update_backpressure(self) -> None:
@@ -110,9 +110,9 @@ class MemoryMonitor:
         consensus = self._context.replica.node
         snapshots = self._snapshots
         local_id = consensus.node_id
-        self._is_log_at_limit = snapshots.is_log_at_limit
+        self._is_log_at_limit = snapshots.is_log_over_soft_limit
         reports = {
-            **_recent_reports(self._context.network.get_peer_views()),
+            **_get_recent_peer_reports(self._context.network.get_peer_views()),
             local_id: {_AT_LIMIT_FIELD: self._is_log_at_limit},
         }
         # A member counts as caught up if it has the entries that were committed at the oldest sample.
@@ -121,7 +121,7 @@ class MemoryMonitor:
             consensus.membership, consensus.leader, reports, required_index
         )
         self._blocks_cluster_writes = local_id in cluster_blockers
-        self._set_write_blockers(cluster_blockers)
+        self._set_members_blocking_writes(cluster_blockers)
 
         # Under heavy load, every log reaches its limit at times, so a leader steps down only if its snapshot
         # is stalled.
@@ -131,7 +131,7 @@ class MemoryMonitor:
         # Pausing can't deadlock: the snapshot that ends it depends only on this follower's own disk.
         self._set_replication_paused(snapshots.is_log_over_hard_limit and not is_leader)
 
-    def _set_write_blockers(self, cluster_blockers: Mapping[NodeId, str]) -> None:
+    def _set_members_blocking_writes(self, cluster_blockers: Mapping[NodeId, str]) -> None:
         """Tell the quota which members, if any, the writes on this node must wait for."""
         local_id = self._context.replica.node.node_id
         descriptions = [f"{member} ({reason})" for member, reason in cluster_blockers.items()]
@@ -148,16 +148,16 @@ class MemoryMonitor:
         else:
             logger.info("Replication resumed")
 
-    def status_fields(self) -> MemoryReport:
+    def status_fields(self) -> LogMemoryReport:
         """Return the fields about the local log for the status report sent to peers."""
-        report: MemoryReport = {}
+        report: LogMemoryReport = {}
         if self._is_log_at_limit:
             report[_AT_LIMIT_FIELD] = True
         if self._blocks_cluster_writes:
             report[_BLOCKS_CLUSTER_WRITES_FIELD] = True
         return report
 
-    def usage_status(self) -> MemoryStatus:
+    def get_usage_and_limits(self) -> MemoryStatus:
         """Return the memory usage and limits as JSON types, or an empty dict if there is no quota."""
         quota = self.quota
         if quota.limit_bytes == inf:
@@ -224,7 +224,7 @@ def _is_quorum(membership: Membership, members: Sequence[NodeId]) -> bool:
     )
 
 
-def _recent_reports(views: Sequence[PeerView]) -> dict[NodeId, Mapping[str, Any]]:
+def _get_recent_peer_reports(views: Sequence[PeerView]) -> dict[NodeId, Mapping[str, Any]]:
     return {
         view.node: view.status or {}
         for view in views

@@ -53,7 +53,7 @@ def find_replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dic
     Without this, a node that was down during the replacement would reject those members forever, and one of
     them may be the leader.
     """
-    report = _latest_membership_report(peers)
+    report = _find_report_with_newest_membership(peers)
     directory_ids = report.get("directories")
     is_report_newer = _reported_membership_index(report) > node.membership_index
     if not is_report_newer or not isinstance(directory_ids, dict):
@@ -96,7 +96,7 @@ class RejectionMonitor:
         self._acked_index_by_directory_id: dict[str, int] = {}
 
         # The event loop time since which peers have reported a membership without this node, or None.
-        self._reported_removed_since_s: float | None = None
+        self._removal_first_reported_at_s: float | None = None
         self._has_triggered_stop = False
 
     def acknowledged_index(self, peer: NodeId) -> int:
@@ -162,23 +162,23 @@ class RejectionMonitor:
         """Stop this node if peers keep reporting its removal. Return whether it is stopping."""
         node = self._node
         has_leader = node.leader is not None
-        report = None if has_leader else _latest_membership_report(self._network.get_peer_views())
+        report = None if has_leader else _find_report_with_newest_membership(self._network.get_peer_views())
         now_s = asyncio.get_running_loop().time()
         if report is None or not _report_shows_removal(report, node):
-            self._reported_removed_since_s = None
+            self._removal_first_reported_at_s = None
             return False
         # Reject requests for stale reads right away, without waiting for the grace period.
         self._replica.on_removal_reported(Index(_reported_membership_index(report)))
-        if self._reported_removed_since_s is None:
-            self._reported_removed_since_s = now_s
-        if now_s - self._reported_removed_since_s < _REMOVAL_GRACE_S:
+        if self._removal_first_reported_at_s is None:
+            self._removal_first_reported_at_s = now_s
+        if now_s - self._removal_first_reported_at_s < _REMOVAL_GRACE_S:
             return False
         logger.warning("This node was removed from the cluster earlier, stopping")
         self._on_removed()
         return True
 
 
-def _latest_membership_report(peers: Sequence[PeerView]) -> Mapping[str, Any]:
+def _find_report_with_newest_membership(peers: Sequence[PeerView]) -> Mapping[str, Any]:
     """Return the report with the newest membership, because a lagging peer may miss recent additions."""
     reports = [peer.status for peer in peers if peer.connected and peer.status]
     return max(reports, key=_reported_membership_index, default={})

@@ -48,7 +48,7 @@ from raftkv.errors import (
 from raftkv.server.sharding.group_connections import GroupConnectionPool
 from raftkv.state_machine.engine.sharding.owners import GroupIdentity
 
-CALLS_PATH = "/v1/shards/calls"
+GROUP_RPC_PATH = "/v1/shards/calls"
 _MSGPACK_HEADERS = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
 _HEALTH_CHECK_REQUEST = ForwardedRequest("GET", "/livez", {}, b"", is_idempotent=True)
 
@@ -390,7 +390,7 @@ class _HttpGroupRpcChannel:
         for auth_headers in chain([self.credentials.get_headers()], self.credentials.iter_fallback_headers()):
             # The RPC is idempotent, because every step of a shard move can safely run twice.
             request = ForwardedRequest(
-                "POST", CALLS_PATH, {**_MSGPACK_HEADERS, **auth_headers}, body, is_idempotent=True
+                "POST", GROUP_RPC_PATH, {**_MSGPACK_HEADERS, **auth_headers}, body, is_idempotent=True
             )
             response = await self.transport.send(self.urls, self.expected_group, request, deadline)
             if not isinstance(response.error, Unauthenticated):

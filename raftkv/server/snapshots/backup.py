@@ -10,9 +10,9 @@ from collections.abc import Generator, Iterator
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import Index, SnapshotMeta
 from raftkv.errors import BadRequest, NoQuorum, RevisionCompacted, SnapshotFailed, TooManyRequests
-from raftkv.replica.excerpt import CUSTOM_STATE_UNSUPPORTED, LogExcerpt, decode_entry_wall_ms
+from raftkv.replica.excerpt import CUSTOM_STATE_UNSUPPORTED, LogExcerpt, decode_entry_unix_time_ms
 from raftkv.replica.replica import Replica
-from raftkv.server.machine_errors import log_machine_error
+from raftkv.server.machine_errors import log_state_machine_error
 from raftkv.server.snapshots.throttle import EventLoopThrottle
 from raftkv.state_machine.engine.custom_machine import CompositeMachine, CustomMachineError
 from raftkv.state_machine.engine.machine import KvMachine
@@ -87,7 +87,7 @@ def create_backup_stream(owner: FileOwner, replica: Replica, machine: KvMachine)
         exporter = machine.export()
     except CustomMachineError as error:
         message = f"no backup was made: {error}"
-        log_machine_error(message, error)
+        log_state_machine_error(message, error)
         raise SnapshotFailed(message) from error
     except RuntimeError as error:
         # Too many exports are open.
@@ -125,7 +125,7 @@ def read_log_excerpt(
     until_ms = confirmed_at_ms
     if has_more:
         # The first omitted entry may share the last timestamp, so the promise ends 1 ms before that.
-        wall_times_newest_first = map(decode_entry_wall_ms, reversed(entries))
+        wall_times_newest_first = map(decode_entry_unix_time_ms, reversed(entries))
         last_wall_ms = next((wall_ms for wall_ms in wall_times_newest_first if wall_ms), None)
         until_ms = _UNKNOWN_TIME_MS if last_wall_ms is None else last_wall_ms - 1
     return LogExcerpt(log.snapshot_meta_at(after_index), entries, machine.feature_level, until_ms, has_more)

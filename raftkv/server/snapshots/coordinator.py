@@ -27,7 +27,7 @@ from raftkv.server.snapshots.writing import (
     DurableSnapshot,
     SnapshotExporter,
 )
-from raftkv.storage.snapshot import snapshot_name
+from raftkv.storage.snapshot import snapshot_file_name
 
 logger = get_logger(__name__)
 
@@ -51,11 +51,11 @@ class SnapshotCoordinator:
         self._io_thread = io_thread
         self.snapshot_store = startup_state.snapshot_store
         self.policy = SnapshotPolicy(context.config, context.machine.store, startup_state.snapshot_bytes)
-        self.retention = LogRetention(asyncio.get_running_loop().time)
+        self.log_retention = LogRetention(asyncio.get_running_loop().time)
         self.exporter = SnapshotExporter(
-            context, self.snapshot_store, io_thread, is_urgent=lambda: self.is_log_at_limit
+            context, self.snapshot_store, io_thread, is_urgent=lambda: self.is_log_over_soft_limit
         )
-        self._compactor = LogCompactor(context, self.policy, self.retention)
+        self._compactor = LogCompactor(context, self.policy, self.log_retention)
 
         self._task: asyncio.Task[DurableSnapshot | SnapshotFailed] | None = None
         self._is_stopped = False
@@ -84,7 +84,7 @@ class SnapshotCoordinator:
 
     # -- taking snapshots ----------------------------------------------------------------------------------
 
-    def after_turn(self, ready: Ready) -> None:
+    def on_raft_ready(self, ready: Ready) -> None:
         """Count the newly committed entries, and start a snapshot if one is due.
 
         Must be called with every ``Ready`` (the consensus core's output) that commits entries or installs a
@@ -104,7 +104,7 @@ class SnapshotCoordinator:
         self._compactor.applied_bytes += committed_bytes
         self.policy.add_log_growth(committed_bytes, len(ready.committed))
         if self.policy.should_snapshot(self.newest_snapshot.size_bytes):
-            self._get_or_start_task()
+            self._ensure_snapshot_task()
 
     async def take_snapshot(self) -> DurableSnapshot:
         """Take a snapshot unless the newest is up to date, or wait for the snapshot in progress.
@@ -114,7 +114,7 @@ class SnapshotCoordinator:
         has_data = self._replica.last_applied > 0
         if self._task is None and has_data and self.newest_snapshot.meta.index == self._replica.last_applied:
             return self.newest_snapshot
-        task = self._get_or_start_task()
+        task = self._ensure_snapshot_task()
         if task is None:
             raise SnapshotFailed("this node is stopping, or has no data yet")
         # Unlike ``await task``, this doesn't cancel the shared task if the caller is canceled.
@@ -138,7 +138,7 @@ class SnapshotCoordinator:
         self._is_stopped = True
         self.cancel_snapshot()
 
-    def _get_or_start_task(self) -> asyncio.Task[DurableSnapshot | SnapshotFailed] | None:
+    def _ensure_snapshot_task(self) -> asyncio.Task[DurableSnapshot | SnapshotFailed] | None:
         """Return the running snapshot task, or start one. None if the node is stopping or has no data."""
         if self._task is None and not self._is_stopped and self._replica.last_applied > 0:
             self.exporter.reset_progress()
@@ -163,13 +163,13 @@ class SnapshotCoordinator:
             snapshot = await self.exporter.export()
             # Entries that were committed during the export count towards the next snapshot.
             self.policy.subtract_log_growth(log_bytes_at_start, log_entries_at_start)
-            await self.record_and_prune(snapshot)
+            await self.record_snapshot_and_prune(snapshot)
             return snapshot
         except asyncio.CancelledError:
             logger.info("Snapshot canceled")
             raise
         except (FatalNodeError, SnapshotFailed) as error:
-            self.policy.schedule_retry()
+            self.policy.set_retry_thresholds()
             logger.error("Snapshot failed: the log grows until the next one", reason=str(error))
             return SnapshotFailed(f"no snapshot could be written: {error}")
         except Exception as error:
@@ -186,7 +186,7 @@ class SnapshotCoordinator:
         """Record that the leader's snapshot didn't fit on the disk."""
         self._disk_full_rejection_at_s = asyncio.get_running_loop().time()
 
-    def poll_disk_full_rejection(self) -> bool:
+    def refresh_disk_full_status(self) -> bool:
         """Expire an old rejection, and return whether the leader's snapshot still doesn't fit on the disk.
 
         Call this regularly.
@@ -202,15 +202,15 @@ class SnapshotCoordinator:
 
     def record_snapshot(self, snapshot: DurableSnapshot) -> None:
         """Make ``snapshot`` the newest, unless it is outdated. Idempotent."""
-        # After ``discard_log``, only a snapshot that covers the discarded entries is usable.
+        # After ``discard_wal``, only a snapshot that covers the discarded entries is usable.
         min_usable_index = self.discarded_through_index or self.newest_snapshot.meta.index
         if snapshot is not self.newest_snapshot and snapshot.meta.index >= min_usable_index:
             self.older_snapshot_bytes = self.newest_snapshot.size_bytes
             self.newest_snapshot = snapshot
             self.discarded_through_index = None
-            self.policy.schedule_next(snapshot.size_bytes)
+            self.policy.reset_thresholds(snapshot.size_bytes)
 
-    async def record_and_prune(self, snapshot: DurableSnapshot) -> None:
+    async def record_snapshot_and_prune(self, snapshot: DurableSnapshot) -> None:
         """Record ``snapshot``, compact the in-memory log, and delete obsolete files.
 
         Raises ``FatalNodeError`` if the disk fails. No data is lost in that case.
@@ -245,13 +245,13 @@ class SnapshotCoordinator:
         retained_snapshots = await self._io_thread.run(self.snapshot_store.list_metadata)
         # With fewer snapshots than wanted, the WAL itself is the fallback, so it isn't pruned.
         if len(retained_snapshots) >= retain_count:
-            prune_index = self.policy.wal_prune_index(retained_snapshots, compactable_index)
+            prune_index = self.policy.compute_wal_prune_index(retained_snapshots, compactable_index)
             # Nothing waits for the removal, so the completion callback is empty.
-            self._context.log_writer.finalize_and_remove_through(prune_index, lambda: None)
+            self._context.log_writer.compact_through(prune_index, lambda: None)
 
     # -- recovery from corruption and full disks -----------------------------------------------------------
 
-    async def replace_log_with_snapshot(self) -> None:
+    async def replace_wal_with_snapshot(self) -> None:
         """Recover from a corrupt WAL segment: take a snapshot, and delete the segments that it covers.
 
         Raises ``SnapshotFailed``, or ``FatalNodeError`` if the snapshot is corrupt too.
@@ -262,7 +262,7 @@ class SnapshotCoordinator:
 
     async def quarantine_snapshot(self, path: Path) -> None:
         """Rename a corrupt snapshot. If it is the newest, a new snapshot is taken when needed."""
-        if path.name == snapshot_name(self.newest_snapshot.meta):
+        if path.name == snapshot_file_name(self.newest_snapshot.meta):
             self.newest_snapshot = NO_DURABLE_SNAPSHOT
         try:
             await self._io_thread.run(lambda: self.snapshot_store.quarantine(path))
@@ -270,10 +270,10 @@ class SnapshotCoordinator:
             logger.error("Can't rename a corrupt snapshot", reason=str(error))
 
     @property
-    def is_log_discarded(self) -> bool:
+    def is_wal_discarded(self) -> bool:
         return self.discarded_through_index is not None
 
-    def discard_log(self, index: Index) -> None:
+    def discard_wal(self, index: Index) -> None:
         """Delete the WAL up to ``index``, although no snapshot covers it (docs/decisions/114-full-disks.md).
 
         This is a last resort on a full disk. The last segment still records the term, the vote and the end of
@@ -282,14 +282,14 @@ class SnapshotCoordinator:
         self.discarded_through_index = index
         self.newest_snapshot = NO_DURABLE_SNAPSHOT
         self.older_snapshot_bytes = 0
-        self._context.log_writer.discard_through(index)
+        self._context.log_writer.force_discard_through(index)
 
-    async def remove_discarded_snapshots(self) -> None:
-        """Remove the snapshots that ``discard_log`` has made useless.
+    async def remove_snapshots_if_wal_discarded(self) -> None:
+        """Remove the snapshots that ``discard_wal`` has made useless.
 
         Raises ``FatalNodeError`` if the disk fails.
         """
-        if self.is_log_discarded and not self.is_taking_or_receiving:
+        if self.is_wal_discarded and not self.is_taking_or_receiving_snapshot:
             await self._io_thread.run(self.snapshot_store.remove_all)
 
     # -- backpressure --------------------------------------------------------------------------------------
@@ -299,7 +299,7 @@ class SnapshotCoordinator:
         self.policy.set_log_budget(max_bytes, self.newest_snapshot.size_bytes)
 
     @property
-    def is_log_at_limit(self) -> bool:
+    def is_log_over_soft_limit(self) -> bool:
         """Whether the in-memory log exceeds its soft limit while a snapshot is being taken."""
         return self._task is not None and self._compactor.memory_bytes > self.policy.log_budget_bytes
 
@@ -322,7 +322,7 @@ class SnapshotCoordinator:
         return self._task is not None
 
     @property
-    def is_taking_or_receiving(self) -> bool:
+    def is_taking_or_receiving_snapshot(self) -> bool:
         return self.is_taking_snapshot or self.is_receiving
 
     def status(self) -> dict[str, Any]:

@@ -26,10 +26,10 @@ class SnapshotSubsystem:
         self._sender = SnapshotSender(context, self.coordinator, read_thread)
         self.receiver = SnapshotReceiver(context, self.coordinator)
 
-    def after_turn(self, ready: Ready) -> None:
+    def on_raft_ready(self, ready: Ready) -> None:
         """Start the snapshots and transfers that are due. Called after driver iterations with changes."""
-        self.coordinator.after_turn(ready)
-        self._sender.after_turn(ready)
+        self.coordinator.on_raft_ready(ready)
+        self._sender.start_requested_transfers(ready)
 
     def status(self) -> dict[str, Any]:
         """Return the state of all snapshot jobs as JSON types."""

@@ -27,7 +27,7 @@ BACKUP_PEER_ID = NodeId("(backup)")
 
 
 @dataclass(slots=True, eq=False)
-class _SnapshotLogHold:
+class _SnapshotTransferRetention:
     """Keeps the entries after ``index`` while ``peer`` receives and installs a snapshot up to that index."""
 
     peer: NodeId
@@ -52,7 +52,7 @@ class LogRetention:
     def __init__(self, clock: Callable[[], float]) -> None:
         """``clock`` returns the time in seconds."""
         self._clock = clock
-        self._snapshot_holds: list[_SnapshotLogHold] = []
+        self._snapshot_holds: list[_SnapshotTransferRetention] = []
         self._last_progress: dict[NodeId, _AckProgress] = {}
 
     def record_backup_progress(self, index: Index) -> None:
@@ -68,7 +68,7 @@ class LogRetention:
         An exception in the block means that the snapshot didn't arrive, and ends the retention. Otherwise,
         the retention lasts for up to ``STALL_TIMEOUT_S`` more, so that the peer can install the snapshot.
         """
-        hold = _SnapshotLogHold(peer, index)
+        hold = _SnapshotTransferRetention(peer, index)
         self._snapshot_holds.append(hold)
         try:
             yield

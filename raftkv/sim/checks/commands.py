@@ -98,7 +98,7 @@ class GeneratedCommand:
     """A client's command, with what is needed to retry it and to check its response."""
 
     # The state machine command to send.
-    data: RequestCommand | IdempotentCommand | SequencedCommand
+    payload: RequestCommand | IdempotentCommand | SequencedCommand
 
     # The highest acknowledged revision when the command was first sent.
     min_revision: int
@@ -120,8 +120,8 @@ class GeneratedCommand:
     attempts: int = 0
 
     @property
-    def name(self) -> str:
-        return self.data.op
+    def operation_name(self) -> str:
+        return self.payload.op
 
 
 class CommandGenerator:
@@ -149,7 +149,7 @@ class CommandGenerator:
     def _create_idempotency_key_generator(self) -> IdempotencyKeyGenerator:
         """Create the key generator of a client that never changes its id or skips sequence numbers."""
         client_id = self._world.random.randbytes(16).hex()
-        return IdempotencyKeyGenerator(lambda: client_id, draw_gap=lambda: 0, now_s=lambda: 0.0)
+        return IdempotencyKeyGenerator(lambda: client_id, generate_gap=lambda: 0, clock=lambda: 0.0)
 
     def draw_command(self, min_revision: int, mod_revisions: dict[bytes, int]) -> GeneratedCommand:
         """Return a new command, a retry or a delayed duplicate.
@@ -171,7 +171,7 @@ class CommandGenerator:
             if kind == "once":
                 command = self._draw_idempotent_command(min_revision, mod_revisions)
             else:
-                write = self._draw_single_or_batch(kind, mod_revisions)
+                write = self._draw_command_of_kind(kind, mod_revisions)
                 unique_value = write.value if isinstance(write, Put) else None
                 command = GeneratedCommand(write, min_revision, self._world.now_ms, unique_value)
         command.attempts += 1
@@ -207,7 +207,7 @@ class CommandGenerator:
         """
         random = self._random
         kind = random.choice(("txn", "batch", "put", "increment", "increment", "expensive"))
-        write = self._draw_single_or_batch(kind, mod_revisions)
+        write = self._draw_command_of_kind(kind, mod_revisions)
 
         user_chosen_keys = [
             key for key in self.first_results if not key.startswith(_NUMBERED_IDEMPOTENCY_KEY_PREFIX)
@@ -240,7 +240,7 @@ class CommandGenerator:
         allocation = self._idempotency_key_generators[client_index].allocate_key()
         return allocation.__enter__(), partial(allocation.__exit__, None, None, None)
 
-    def _draw_single_or_batch(
+    def _draw_command_of_kind(
         self, kind: str, mod_revisions: dict[bytes, int]
     ) -> BatchableCommand | BatchCommand:
         if kind != "batch":

@@ -23,13 +23,13 @@ from raftkv.sim.checks.model_state import (
     ROW_VISIT_AND_FETCH_COST,
     IdempotencyModel,
     KeyspaceHistory,
-    KeyVersion,
     ModelBudgetExceeded,
     ModelClientRecord,
+    ModelKeyState,
     ModelWorkBudget,
     compute_read_cost,
-    count_whole_kibibytes,
     is_budget_exempt,
+    size_in_kib,
 )
 from raftkv.state_machine.commands.commands import (
     BatchCommand,
@@ -56,7 +56,7 @@ from raftkv.state_machine.commands.cost import (
     PLAIN_OPERATION_COST,
     RANGE_COST,
     ROW_VISIT_COST,
-    SHORT_COMMAND_STEPS,
+    SHORT_COMMAND_COST,
     WRITE_KIB_COST,
 )
 from raftkv.state_machine.commands.operations import (
@@ -96,7 +96,7 @@ from raftkv.state_machine.commands.results import (
 )
 from raftkv.state_machine.store.row import Item
 
-# To stay short, a log entry stops revoking expired leases once it has used 1/8 of ``SHORT_COMMAND_STEPS``
+# To stay short, a log entry stops revoking expired leases once it has used 1/8 of ``SHORT_COMMAND_COST``
 # (about 10 ms of work), or of its work limit if that is lower.
 _EXPIRY_WORK_DIVISOR = 8
 # Once it has used 1/4, it postpones commands, except for lease renewals and those exempt from the budget.
@@ -117,8 +117,8 @@ _AUTO_LEASE_ID = 0
 _CLAIM_SUFFIX = b"/claim"  # "q/job1/claim": a worker has claimed "q/job1"
 _WAITER_PREFIX = b"waiting/"  # "q/waiting/w1": worker w1 is waiting for a job
 _WAITER_PREFIX_END = b"waiting0"  # "0" is the character after "/"
-_RECEIPT_PREFIX = b"handed/"  # "q/handed/7": the job assigned to the worker with lease 7
-_MAX_RECEIPT_BYTES = 2048
+_ASSIGNMENT_PREFIX = b"handed/"  # "q/handed/7": the job assigned to the worker with lease 7
+_MAX_ASSIGNMENT_BYTES = 2048
 
 # Each claim increases a job's version, so version 1 means that the job was never claimed.
 _FIRST_CLAIMED_VERSION = 2
@@ -190,7 +190,7 @@ class StoreModel:
         self._budget = _UNLIMITED_BUDGET
         self._user = ""  # empty unless the command runs on behalf of a user
         # The command's uncommitted changes (``ABSENT`` for a deletion), and the values that it has put.
-        self._pending_changes: dict[bytes, KeyVersion] = {}
+        self._pending_changes: dict[bytes, ModelKeyState] = {}
         self._pending_values: list[bytes] = []
 
     def summarize(self) -> ModelStateSummary:
@@ -225,7 +225,7 @@ class StoreModel:
             for lease_id, lease in self._leases.items()
             if lease.expires_at_ms <= time_ms
         ]
-        expiry_threshold = min(work_limit, SHORT_COMMAND_STEPS) // _EXPIRY_WORK_DIVISOR
+        expiry_threshold = min(work_limit, SHORT_COMMAND_COST) // _EXPIRY_WORK_DIVISOR
         for _, lease_id in sorted(expired):
             if self._entry_steps_used >= expiry_threshold:
                 break
@@ -249,7 +249,7 @@ class StoreModel:
         """
         if is_budget_exempt(command):
             return self._execute_atomically(command, _UNLIMITED_BUDGET)
-        postpone_threshold = min(self._work_limit, SHORT_COMMAND_STEPS) // _POSTPONE_WORK_DIVISOR
+        postpone_threshold = min(self._work_limit, SHORT_COMMAND_COST) // _POSTPONE_WORK_DIVISOR
         if self._entry_steps_used > postpone_threshold and not isinstance(command, KeepAlive):
             return PostponedResult(command)
         budget = ModelWorkBudget(self._work_limit)
@@ -320,7 +320,7 @@ class StoreModel:
         if isinstance(command, SequencedCommand):
             # The client numbers its commands, and reports the lowest number that it may still retry.
             self.idempotency.advance_watermark(user_scoped_key, command, self._time_ms)
-            if self.idempotency.is_key_released(user_scoped_key, command):
+            if self.idempotency.is_below_watermark(user_scoped_key, command):
                 # The client has declared that it won't retry this command, so this is a delayed duplicate.
                 return self._make_rejection(RejectionCode.KEY_RELEASED)
         stored = self.idempotency.get_stored_result(user_scoped_key, command)
@@ -379,7 +379,7 @@ class StoreModel:
                 self._budget.spend(
                     OPERATION_COST
                     + CHANGE_COST
-                    + WRITE_KIB_COST * count_whole_kibibytes(value)
+                    + WRITE_KIB_COST * size_in_kib(value)
                     + (LEASE_GRANT_COST if ttl_ms else 0)
                 )
                 return self._execute_put(key, value, condition, lease_id, ttl_ms)
@@ -394,7 +394,9 @@ class StoreModel:
                 self._budget.spend(OPERATION_COST)
                 current = self._get_key_state(key)
                 self._budget.spend(compute_read_cost([current]))
-                return GetResult(None if current.value is None else _to_item(current), self._current_revision)
+                return GetResult(
+                    None if current.value is None else _key_state_to_item(current), self._current_revision
+                )
             case GetRange(start, end, limit, reverse, keys_only):
                 self._budget.spend(OPERATION_COST + RANGE_COST)
                 return self._execute_get_range(start, end, limit, reverse=reverse, keys_only=keys_only)
@@ -436,7 +438,7 @@ class StoreModel:
     def _execute_get_range(
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool, keys_only: bool
     ) -> RangeResult:
-        rows = [(key, _to_item(key_state)) for key, key_state in self._read_range(start, end)]
+        rows = [(key, _key_state_to_item(key_state)) for key, key_state in self._read_range(start, end)]
         self._budget.spend_on_range_scan(ROW_VISIT_AND_FETCH_COST * min(limit, len(rows)))
         if reverse:
             rows.reverse()
@@ -480,9 +482,11 @@ class StoreModel:
             self._budget.spend(RANGE_COST + CHANGE_COST)
         if is_for_waiting_worker:
             return self._assign_job_to_waiter(start, end)
-        return self._claim_job(start, end, lease_id, waiter_name)
+        return self._claim_job_or_register_waiter(start, end, lease_id, waiter_name)
 
-    def _claim_job(self, start: bytes, end: bytes | None, lease_id: int, waiter_name: bytes) -> ClaimResult:
+    def _claim_job_or_register_waiter(
+        self, start: bytes, end: bytes | None, lease_id: int, waiter_name: bytes
+    ) -> ClaimResult:
         """Claim the first unclaimed job. If there is none, register ``waiter_name``, if given, as waiting."""
         if lease_id not in self._leases:
             raise self._make_abort_error(RejectionCode.NO_SUCH_LEASE)
@@ -512,14 +516,14 @@ class StoreModel:
             return ClaimResult(claimed=None, revision=self._current_revision)
         self._stage_delete(waiter_key)
         job = self._mark_job_claimed(job_key, waiter.lease)
-        assignment_key = start + _RECEIPT_PREFIX + b"%d" % waiter.lease
-        self._stage_write(assignment_key, _encode_receipt(job_key, job.value), waiter.lease)
+        assignment_key = start + _ASSIGNMENT_PREFIX + b"%d" % waiter.lease
+        self._stage_write(assignment_key, _encode_job_assignment(job_key, job.value), waiter.lease)
         # The result omits the job's value, which only the waiter needs.
         return ClaimResult((job_key, job._replace(value=b"")), self._current_revision)
 
     def _find_unclaimed_job(self, start: bytes, end: bytes | None) -> bytes | None:
         rows = dict(self._read_range(start, end))
-        marker_prefixes = (start + _WAITER_PREFIX, start + _RECEIPT_PREFIX)
+        marker_prefixes = (start + _WAITER_PREFIX, start + _ASSIGNMENT_PREFIX)
         for key in rows:
             self._budget.spend(ROW_VISIT_AND_FETCH_COST)
             is_marker = key.endswith(_CLAIM_SUFFIX) or key.startswith(marker_prefixes)
@@ -532,14 +536,14 @@ class StoreModel:
     def _mark_job_claimed(self, key: bytes, lease_id: int) -> Item:
         """Create the claim key for a job, and rewrite the job so that its version counts the claim."""
         job = self._get_key_state(key)
-        self._budget.spend(CHANGE_COST + WRITE_KIB_COST * count_whole_kibibytes(job.value or b""))
+        self._budget.spend(CHANGE_COST + WRITE_KIB_COST * size_in_kib(job.value or b""))
         self._stage_write(key + _CLAIM_SUFFIX, b"", lease_id)
         version = self._stage_write(key, job.value or b"", job.lease)
         # A job that the current command created still has version 1, but must count as claimed too.
         self._pending_changes[key] = self._pending_changes[key]._replace(
             version=max(_FIRST_CLAIMED_VERSION, version)
         )
-        return _to_item(self._pending_changes[key])
+        return _key_state_to_item(self._pending_changes[key])
 
     def _stage_write(self, key: bytes, value: bytes, lease_id: int) -> int:
         """Add a write to the pending changes, and return the key's new version.
@@ -549,7 +553,7 @@ class StoreModel:
         current = self._get_key_state(key)
         revision = self.keys.revision + 1
         version = current.version if current.mod_revision == revision else current.version + 1
-        self._pending_changes[key] = KeyVersion(
+        self._pending_changes[key] = ModelKeyState(
             revision, value, current.create_revision or revision, version, lease_id
         )
         return version
@@ -578,11 +582,11 @@ class StoreModel:
     def _current_revision(self) -> int:
         return self.keys.revision + 1 if self._pending_changes else self.keys.revision
 
-    def _get_key_state(self, key: bytes) -> KeyVersion:
+    def _get_key_state(self, key: bytes) -> ModelKeyState:
         """Return the key's value and metadata, or ``ABSENT``."""
         return self._pending_changes.get(key) or self.keys.current.get(key, ABSENT)
 
-    def _read_range(self, start: bytes, end: bytes | None) -> list[tuple[bytes, KeyVersion]]:
+    def _read_range(self, start: bytes, end: bytes | None) -> list[tuple[bytes, ModelKeyState]]:
         """Return the existing keys of a range in order, and spend the cost of merging in pending changes."""
         self._budget.spend(len(self._pending_changes) // _PENDING_KEYS_PER_STEP)
         keys = sorted(key for key in {**self.keys.current, **self._pending_changes} if key >= start)
@@ -630,14 +634,14 @@ class StoreModel:
         return holds
 
 
-def _encode_receipt(job_key: bytes, job_value: bytes) -> bytes:
+def _encode_job_assignment(job_key: bytes, job_value: bytes) -> bytes:
     """Return ``<key length>:<key><value>``, such as ``6:q/job1hello``, or nothing if the job is too large."""
-    if len(job_key) + len(job_value) > _MAX_RECEIPT_BYTES:
+    if len(job_key) + len(job_value) > _MAX_ASSIGNMENT_BYTES:
         return b""
     return b"%d:" % len(job_key) + job_key + job_value
 
 
-def _is_comparison_true(key_state: KeyVersion, compare: Compare) -> bool:
+def _is_comparison_true(key_state: ModelKeyState, compare: Compare) -> bool:
     actual: Any = {
         CompareTarget.VALUE: key_state.value,
         CompareTarget.VERSION: key_state.version,
@@ -658,7 +662,7 @@ def _is_condition_met(kind: int, revisions: Sequence[int], mod_revision: int) ->
     }[ConditionKind(kind)]
 
 
-def _to_item(key_state: KeyVersion) -> Item:
+def _key_state_to_item(key_state: ModelKeyState) -> Item:
     assert key_state.value is not None
     return Item(
         key_state.value,

@@ -29,7 +29,7 @@ _KIB = 1024
 LEASED_FLAG = 1 << 31
 
 
-class KeyVersion(NamedTuple):
+class ModelKeyState(NamedTuple):
     """One version of a key. If the key doesn't exist, ``value`` is None and all other fields are 0."""
 
     mod_revision: int
@@ -39,9 +39,9 @@ class KeyVersion(NamedTuple):
     lease: int  # the lease id, or 0 for none
 
 
-ABSENT = KeyVersion(mod_revision=0, value=None, create_revision=0, version=0, lease=0)
+ABSENT = ModelKeyState(mod_revision=0, value=None, create_revision=0, version=0, lease=0)
 
-KeyChange = tuple[int, bytes, KeyVersion, KeyVersion]
+KeyChange = tuple[int, bytes, ModelKeyState, ModelKeyState]
 """A change of a key: (revision, key, before, after)."""
 
 
@@ -50,25 +50,25 @@ class KeyspaceHistory:
 
     def __init__(self) -> None:
         # ``changes[r - 1]`` maps each key that revision r changed to its versions (before, after).
-        self.changes: list[dict[bytes, tuple[KeyVersion, KeyVersion]]] = []
+        self.changes: list[dict[bytes, tuple[ModelKeyState, ModelKeyState]]] = []
         # A running CRC of all changes, which must equal the real state machine's checksum.
         self.checksum = 0
-        self.current: dict[bytes, KeyVersion] = {}
+        self.current: dict[bytes, ModelKeyState] = {}
         # Each key's versions, oldest first. A deletion is a version with a revision, but no value.
-        self._versions_by_key: dict[bytes, list[KeyVersion]] = {}
+        self._versions_by_key: dict[bytes, list[ModelKeyState]] = {}
 
     @property
     def revision(self) -> int:
         return len(self.changes)
 
-    def version_at(self, key: bytes, revision: int) -> KeyVersion:
+    def version_at(self, key: bytes, revision: int) -> ModelKeyState:
         """Return the version of ``key`` at ``revision``, or ``ABSENT`` if the key didn't exist then."""
         history = self._versions_by_key.get(key, [])
         position = bisect_right(history, revision, key=lambda version: version.mod_revision)
         latest = history[position - 1] if position else ABSENT
         return ABSENT if latest.value is None else latest
 
-    def versions_at(self, revision: int) -> dict[bytes, KeyVersion]:
+    def versions_at(self, revision: int) -> dict[bytes, ModelKeyState]:
         """Return the versions of all keys that existed at ``revision``, sorted by key."""
         versions = ((key, self.version_at(key, revision)) for key in sorted(self._versions_by_key))
         return {key: version for key, version in versions if version.value is not None}
@@ -79,9 +79,9 @@ class KeyspaceHistory:
             for key, (old, new) in self.changes[revision - 1].items():
                 yield revision, key, old, new
 
-    def apply_changes(self, new_versions: Mapping[bytes, KeyVersion]) -> None:
+    def apply_changes(self, new_versions: Mapping[bytes, ModelKeyState]) -> None:
         """Record ``new_versions`` as the next revision."""
-        revision_changes: dict[bytes, tuple[KeyVersion, KeyVersion]] = {}
+        revision_changes: dict[bytes, tuple[ModelKeyState, ModelKeyState]] = {}
         self.changes.append(revision_changes)
         for key, after in new_versions.items():
             before = self.current.pop(key, ABSENT)
@@ -92,7 +92,7 @@ class KeyspaceHistory:
                 self._versions_by_key.setdefault(key, []).append(after._replace(mod_revision=self.revision))
                 self.checksum = self._compute_next_checksum(self.checksum, key, after)
 
-    def _compute_next_checksum(self, checksum: int, key: bytes, new: KeyVersion) -> int:
+    def _compute_next_checksum(self, checksum: int, key: bytes, new: ModelKeyState) -> int:
         """Extend ``checksum`` with one change, encoded as in the real store."""
         if new.value is None:
             return crc32(key, checksum ^ self.revision)
@@ -164,7 +164,7 @@ class IdempotencyModel:
         results = {seq: stored for seq, stored in client.results.items() if seq >= low_watermark}
         self.clients = {**self.clients, scoped_key: ModelClientRecord(time_ms, low_watermark, results)}
 
-    def is_key_released(self, scoped_key: str, command: SequencedCommand) -> bool:
+    def is_below_watermark(self, scoped_key: str, command: SequencedCommand) -> bool:
         client = self.clients.get(scoped_key)
         return client is not None and command.seq < client.low_watermark
 
@@ -220,7 +220,7 @@ class ModelWorkBudget:
 
     def spend_on_range_scan(self, steps: int) -> None:
         """Spend ``steps``. Unlike in ``spend``, a failure uses up the rest of the budget."""
-        self._exhaust_and_raise_if_over_budget(steps)
+        self._require_or_exhaust(steps)
         self.remaining_steps -= steps
 
     def spend_on_range_delete(self, row_leases: Sequence[int], *, is_paginated: bool) -> int:
@@ -233,7 +233,7 @@ class ModelWorkBudget:
         shrinks to 5 rows, which cost 70. With 50 steps left, the delete fails.
         """
         base_cost = ROW_VISIT_AND_FETCH_COST + ROW_DELETE_COST
-        self._exhaust_and_raise_if_over_budget(base_cost * len(row_leases))
+        self._require_or_exhaust(base_cost * len(row_leases))
         # Deleting a row may also remove its lease, which costs as much as granting one.
         row_costs = [base_cost + (LEASE_GRANT_COST if lease else 0) for lease in row_leases]
         while is_paginated and len(row_costs) > 1 and sum(row_costs) > self.remaining_steps:
@@ -241,13 +241,13 @@ class ModelWorkBudget:
         self.spend_on_range_scan(sum(row_costs))
         return len(row_costs)
 
-    def _exhaust_and_raise_if_over_budget(self, steps: int) -> None:
+    def _require_or_exhaust(self, steps: int) -> None:
         if steps > self.remaining_steps:
             self.remaining_steps = 0
             raise ModelBudgetExceeded
 
 
-def compute_read_cost(rows: Sequence[KeyVersion]) -> int:
+def compute_read_cost(rows: Sequence[ModelKeyState]) -> int:
     """Return the total encoded size of ``rows`` in full KiB, each of which costs one step."""
     total_bytes = 0
     for row in rows:
@@ -257,7 +257,7 @@ def compute_read_cost(rows: Sequence[KeyVersion]) -> int:
     return total_bytes // _KIB
 
 
-def count_whole_kibibytes(value: bytes) -> int:
+def size_in_kib(value: bytes) -> int:
     """Return the size of ``value`` in full KiB, each of which costs ``WRITE_KIB_COST`` steps."""
     return len(value) // _KIB
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from raftkv.consensus.types import InvariantViolation
 from raftkv.sim.checks.commands import REUSED_LEASE_ID, CommandGenerator, GeneratedCommand
-from raftkv.sim.checks.reference import ReferenceChecker
+from raftkv.sim.checks.reference import ReferenceModelChecker
 from raftkv.sim.world.plan import SimulationPlan
 from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.commands.commands import (
@@ -61,7 +61,7 @@ class ResponseChecker:
         self,
         world: SimWorld,
         plan: SimulationPlan,
-        reference: ReferenceChecker,
+        reference: ReferenceModelChecker,
         command_generator: CommandGenerator,
     ) -> None:
         self._world = world
@@ -88,7 +88,7 @@ class ResponseChecker:
             first_result = self._command_generator.first_results.setdefault(request.idempotency_key, result)
             if not _are_results_equivalent(first_result, result):
                 raise InvariantViolation(f"the first result for the same idempotency key was {first_result}")
-        sent_command = request.data
+        sent_command = request.payload
         # These two types wrap a command with an idempotency key.
         if isinstance(sent_command, IdempotentCommand | SequencedCommand):
             # The generator leaves ``idempotency_key`` unset if it has deliberately reused another request's
@@ -182,7 +182,7 @@ class ResponseChecker:
         revision = random.randint(max(0, current_revision - _MAX_REVISIONS_BACK), current_revision)
         key = self._command_generator.draw_key()
         try:
-            item = machine.store.get_at(key, revision)
+            item = machine.store.get_at_revision(key, revision)
             reader = RangeReader(machine.store, revision, _KEY_PREFIX, random.choice((None, _KEY_PREFIX_END)))
             # The reader must first process all changes since ``revision``, a few per call.
             while not reader.catch_up():

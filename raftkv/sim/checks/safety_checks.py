@@ -53,15 +53,15 @@ class SafetyChecker:
     def __init__(
         self,
         world: SimWorld,
-        durable_states: Mapping[NodeId, ExpectedDiskState],
+        expected_disks: Mapping[NodeId, ExpectedDiskState],
         committed: list[Entry],
         initial_membership: Membership,
     ) -> None:
         """Create a checker that appends each newly committed entry, from index 1, to ``committed``."""
         self._world = world
-        self._expected_disks = durable_states
+        self._expected_disks = expected_disks
         self._initial_membership = initial_membership
-        self.force_promoted: set[NodeId] = set()
+        self.force_promoted_nodes: set[NodeId] = set()
 
         self.on_election: Callable[[NodeId], None] = lambda leader: None
         self.on_commit: Callable[[NodeId], None] = lambda first_committer: None
@@ -96,7 +96,7 @@ class SafetyChecker:
         return len(self._leaders_by_term)
 
     @property
-    def membership(self) -> Membership:
+    def committed_membership(self) -> Membership:
         """The last committed membership."""
         config_entries = (entry for entry in reversed(self.committed) if entry.kind is EntryKind.CONFIG)
         last_config = next(config_entries, None)
@@ -161,11 +161,11 @@ class SafetyChecker:
         disk.in_flight_writes = []
         disk.newest_snapshot_index = snapshot.index if snapshot else Index(0)
         # This exact value replaces any estimate made by ``ExpectedDiskState.record_interrupted_startup``.
-        disk.log_restart_index = startup.wal_boundary.index
+        disk.min_recovery_index = startup.wal_boundary.index
         self._commit_indexes.pop(name, None)
         self._memberships.pop(name, None)
         self._log_boundaries[name] = log.boundary
-        self.on_entries_replaced()
+        self.check_durability_after_log_rewrite()
 
     def _reconstruct_full_log(self, startup: StartupState) -> list[Entry]:
         """Return the recovered log from index 1, taking its compacted prefix from the committed entries."""
@@ -210,7 +210,7 @@ class SafetyChecker:
         if boundary != expected:
             raise InvariantViolation(f"{name} begins its log after {boundary}, which was never committed")
 
-    def on_entries_replaced(self) -> None:
+    def check_durability_after_log_rewrite(self) -> None:
         """Check that a majority still has the committed entries after a log was truncated or recovered."""
         self._world.probes["conflicting suffix cut"] += 1
         if self.committed:
@@ -224,7 +224,7 @@ class SafetyChecker:
                 [self._expected_disks[voter].get_log_for_majority_check(last_committed) for voter in voters],
             )
 
-    def check_turn(self, node: ConsensusNode, ready: Ready) -> None:
+    def check_loop_iteration(self, node: ConsensusNode, ready: Ready) -> None:
         """Check the invariants after one iteration of the node's main loop, whose output is ``ready``."""
         name = node.node_id
         role = node.role
@@ -238,7 +238,7 @@ class SafetyChecker:
         if ready.write is not None and ready.write.entries:
             self._check_log_matching(node, ready.write.entries)
             highest_commit = max(len(self.committed), node.commit_index)
-            check_membership_changes(node, ready.write.entries, highest_commit, self.force_promoted)
+            check_membership_changes(node, ready.write.entries, highest_commit, self.force_promoted_nodes)
         self._record_and_check_commits(node)
         self._memberships[name] = node.membership
         self._check_leadership_transfer(node, role.transfer if isinstance(role, Leader) else None, ready)
@@ -281,7 +281,7 @@ class SafetyChecker:
         if self._leaders_by_term:
             self._world.probes["leader replaced"] += 1
         self._leaders_by_term[term] = name
-        self._world.record_story_event(name, f"is elected leader of term {term}")
+        self._world.record_timeline_event(name, f"is elected leader of term {term}")
         votes = {voter: self._votes.get((term, voter)) for voter in self._expected_disks}
         # The leader's own vote is read from its disk, because a single node sends no messages.
         votes[name] = self._expected_disks[name].hard_state.voted_for
@@ -374,7 +374,7 @@ class SafetyChecker:
         if len(self.committed) < new_commit:
             raise InvariantViolation(f"commit: {name} commits {new_commit}, beyond the end of its log")
         if len(self.committed) > old_cluster_commit:
-            self._on_cluster_commit_advanced(node, new_commit)
+            self._check_and_report_new_commit(node, new_commit)
 
     def _record_committed_entry(self, entry: Entry, commit_term: Term) -> None:
         self.committed.append(entry)
@@ -384,12 +384,12 @@ class SafetyChecker:
         if entry.kind is EntryKind.CONFIG:
             self._world.probes["members changed"] += 1
 
-    def _on_cluster_commit_advanced(self, node: ConsensusNode, new_commit: Index) -> None:
+    def _check_and_report_new_commit(self, node: ConsensusNode, new_commit: Index) -> None:
         """Trace a commit that ``node`` is the first to make, and check that a quorum has the entries."""
         name = node.node_id
         self._world.trace(f"{name}@{node.current_term} commits {new_commit}")
         if self._world.is_story_detailed:
-            self._world.record_story_event(name, f"commits entry {new_commit}")
+            self._world.record_timeline_event(name, f"commits entry {new_commit}")
         # Use the last observed voters, because the commit itself may have just changed the membership.
         self._voter_sets = self._memberships.get(name, node.membership).voter_sets
         if isinstance(node.role, Leader):
@@ -479,7 +479,7 @@ def check_membership_changes(
     - The node uses the last membership in its log.
     - A leader makes a change only after it has committed an entry of its own term.
     - The voters change only through joint consensus.
-    - A new voter has a registered incarnation, unless it is in ``force_promoted``.
+    - A new voter has a registered incarnation, unless it is in ``force_promoted_nodes``.
     """
     config_entries = [entry for entry in entries if entry.kind is EntryKind.CONFIG]
     if not config_entries:
@@ -508,7 +508,7 @@ def check_membership_changes(
     for entry in config_entries:
         before = node.membership_at(Index(entry.index - 1))
         after = decode_membership(entry.data)
-        check_membership_transition(before, after)
+        check_joint_consensus_transition(before, after)
         for voter in after.voters:
             if (
                 voter not in before.voters
@@ -534,7 +534,7 @@ def check_election_quorum(
             raise InvariantViolation(f"{leader} leads, but only {supporters} of {voters} voted for it")
 
 
-def check_membership_transition(before: Membership, after: Membership) -> None:
+def check_joint_consensus_transition(before: Membership, after: Membership) -> None:
     """Check that the voters change only through a joint membership of the old and the new voters."""
     if after.is_joint and not before.is_joint:
         is_valid = after.outgoing == before.voters

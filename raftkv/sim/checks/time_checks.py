@@ -62,7 +62,7 @@ class ServerClockView(Protocol):
     def is_leader(self) -> bool: ...
 
     @property
-    def clock_ms(self) -> float: ...
+    def monotonic_ms(self) -> float: ...
 
     def to_world_ms(self, clock_ms: float) -> float: ...
 
@@ -125,7 +125,7 @@ class ClusterTimeChecker:
         committed an entry or had a heartbeat confirmed.
         """
         cluster_time_ms = node.cluster_time_ms
-        clock_ms = leader.clock_ms
+        clock_ms = leader.monotonic_ms
         assert cluster_time_ms is not None
         current = _LeaderObservation(
             node.current_term,
@@ -149,7 +149,7 @@ class ClusterTimeChecker:
         has_committed = current.commit_index > baseline.commit_index
         if has_committed:
             fastest_clock_ms = leader.to_world_ms(clock_ms) * self._max_clock_rate
-            self._check_not_faster_than_clocks(node, offset_ms=cluster_time_ms - fastest_clock_ms)
+            self._check_cluster_time_rate(node, offset_ms=cluster_time_ms - fastest_clock_ms)
 
         # An idle leader has nothing to commit, but a confirmation by a quorum proves that it could.
         was_idle = baseline.commit_index == baseline.last_index
@@ -172,7 +172,7 @@ class ClusterTimeChecker:
         if time_ms < latest_ms:
             raise InvariantViolation(f"cluster time: {name} begins at {time_ms} ms, before {latest_ms} ms")
 
-    def _check_not_faster_than_clocks(self, node: ConsensusNode, offset_ms: float) -> None:
+    def _check_cluster_time_rate(self, node: ConsensusNode, offset_ms: float) -> None:
         """Check, at a commit, that cluster time hasn't run faster than a real clock.
 
         ``offset_ms`` is cluster time minus the fastest possible clock, so it must never grow. For example, if
@@ -194,7 +194,7 @@ def check_leader_lease(
 ) -> None:
     """Check the leader lease. Called when ``leader`` may have got a vote lease or may confirm a read."""
     servers = leader.servers
-    clock_ms = leader.clock_ms
+    clock_ms = leader.monotonic_ms
     for peer, progress in role.progress.items():
         if progress.vote_lease_expires_at_ms > clock_ms:
             _check_vote_lease(leader, servers[peer], progress.vote_lease_expires_at_ms)
@@ -230,11 +230,11 @@ def _check_vote_lease(leader: ServerClockView, voter: ServerClockView, expires_a
         raise InvariantViolation(f"lease: {leader.name} relies on {voter.name} for {excess_ms} ms too long")
 
 
-def check_no_older_lease(leader: ServerClockView, term: Term) -> None:
+def check_no_lease_from_earlier_term(leader: ServerClockView, term: Term) -> None:
     """Check that no node still holds, by its own clock, a leader lease from before ``term``."""
     for other in leader.servers.values():
         if other.consensus is not None and other.consensus.current_term < term:
-            remaining_ms = other.consensus.leader_lease_expires_at_ms - other.clock_ms
+            remaining_ms = other.consensus.leader_lease_expires_at_ms - other.monotonic_ms
             if remaining_ms > 0:
                 raise InvariantViolation(
                     f"lease: {other.name} holds a lease while {leader.name} leads term {term}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 from raftkv.consensus.types import Membership
-from raftkv.sim.checks.reference import ReferenceChecker
+from raftkv.sim.checks.reference import ReferenceModelChecker
 from raftkv.sim.checks.safety_checks import SafetyChecker
 from raftkv.sim.world.world import SimWorld
 
@@ -19,15 +19,15 @@ class NullSafetyChecker(SafetyChecker):
     check_restart = _noop
     check_repair = _noop
     check_sent_messages = _noop
-    on_entries_replaced = _noop
+    check_durability_after_log_rewrite = _noop
 
     def __init__(self, world: SimWorld, membership: Membership) -> None:
-        super().__init__(world, durable_states={}, committed=[], initial_membership=membership)
+        super().__init__(world, expected_disks={}, committed=[], initial_membership=membership)
         # Simulated nodes look up log indexes in this list even without checks, so return 0 for any index.
         self.batch_count_at_index = defaultdict(int)  # type: ignore[assignment]
 
 
-class NullReferenceChecker(ReferenceChecker):
+class NullReferenceModelChecker(ReferenceModelChecker):
     check_batch_results = _noop
     check_machine = _noop
     check_snapshot = _noop

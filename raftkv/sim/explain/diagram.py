@@ -21,7 +21,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from raftkv.sim.world.story import LogView, Story, StoryEvent
+from raftkv.sim.world.story import NodeLogSummary, RecordedTrace, StoryEvent
 
 MIN_TIME_WIDTH = 5  # in characters
 _COLUMN_GAP = 1
@@ -52,7 +52,7 @@ LANE_SYMBOLS = {"paused": "┊", "down": " ", "finished": " "}
 EVENT_SYMBOLS = {"paused": "‖", "down": "×", "finished": "┴"}
 
 
-def render_story(story: Story, console: Console) -> str:
+def render_sequence_diagram(story: RecordedTrace, console: Console) -> str:
     """Return the diagram of ``story``, using the width and the colors of ``console``."""
     with console.capture() as capture:
         console.print(SequenceDiagramRenderer(story, console.width).render())
@@ -62,7 +62,7 @@ def render_story(story: Story, console: Console) -> str:
 class SequenceDiagramRenderer:
     """Lays out a story as a table of times, lanes and captions, for ``width`` terminal columns."""
 
-    def __init__(self, story: Story, width: int) -> None:
+    def __init__(self, story: RecordedTrace, width: int) -> None:
         self._story = story
         shows_logs = bool(story.first_logs)
         self._log_width = TOTAL_LANES_WIDTH // len(story.first_logs) if shows_logs else 0
@@ -97,7 +97,9 @@ class SequenceDiagramRenderer:
             if event.logs != logs:
                 logs = event.logs
                 self._add_row("log", self._render_logs(logs))
-            self._add_row(self._format_time(event.at_ms), self._render_arrows(event), _render_caption(event))
+            self._add_row(
+                self._format_time(event.at_ms), self._render_event_lanes(event), _render_caption(event)
+            )
             if event.state:
                 self._lane_states[event.node] = event.state
         if logs != story.last_logs:
@@ -121,18 +123,18 @@ class SequenceDiagramRenderer:
                 self._grid.add_row(time, row)
                 time = ""
 
-    def _render_logs(self, logs: Mapping[str, LogView]) -> Text:
+    def _render_logs(self, logs: Mapping[str, NodeLogSummary]) -> Text:
         """Render each log as its entries' terms, in subscript unless the node knows they are committed."""
         line = Text()
         for node in self._lane_offsets:
-            log = logs.get(node, LogView(terms=(), committed=0))
+            log = logs.get(node, NodeLogSummary(terms=(), committed=0))
             terms = "".join(map(str, log.terms))
             line.append(terms[: log.committed], style="green")
             line.append(terms[log.committed :].translate(SUBSCRIPT_DIGITS), style="yellow")
             line.append(" " * (self._log_width - len(terms)))
         return line
 
-    def _render_arrows(self, event: StoryEvent) -> Text:
+    def _render_event_lanes(self, event: StoryEvent) -> Text:
         """Render the lanes for one event, with arrows for the requests or replies of ``event.node``.
 
         ``event.others`` holds the peers that the node exchanges messages with, and is empty for a local

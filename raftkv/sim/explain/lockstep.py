@@ -110,14 +110,14 @@ class LockstepCluster:
                 self._nodes[envelope.receiver].step(envelope)
         for node, ready in written:
             # Votes and acknowledgements had to wait for the write.
-            self._send(ready.promises)
+            self._send(ready.messages_after_persist)
             if ready.write is not None:
                 node.on_persisted(ready.write_id)
         for node in self._nodes.values():
             node.tick(self._now_ms)
             ready = node.take_ready()
             self._send(ready.messages)
-            if ready.write is not None or ready.promises:
+            if ready.write is not None or ready.messages_after_persist:
                 self._pending_writes.append((node, ready))
 
     def _send(self, envelopes: Iterable[Envelope]) -> None:

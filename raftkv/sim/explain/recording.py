@@ -13,7 +13,7 @@ from raftkv.consensus import ConsensusNode, Envelope, messages
 from raftkv.consensus.quorum import majority_size
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Entry, Index, NodeId
-from raftkv.sim.world.story import LaneState, LogView, Story, StoryEvent
+from raftkv.sim.world.story import LaneState, NodeLogSummary, RecordedTrace, StoryEvent
 from raftkv.transport.wire.codec import encode_envelopes
 
 NodesById = Mapping[NodeId, ConsensusNode]
@@ -22,7 +22,7 @@ _NO_BYTE_LIMIT = 1 << 62
 
 
 @dataclass(slots=True)
-class ProtocolRecording(Story):
+class ProtocolRecording(RecordedTrace):
     """The events of a sequence diagram, with summary statistics.
 
     ``leader`` is the final leader, and ``leaderless_ms`` is the total time without a leader. ``messages``,
@@ -42,7 +42,7 @@ class ProtocolRecorder:
     def __init__(self, now_ms: int, nodes: NodesById) -> None:
         """Start a recording. ``nodes`` holds the running nodes, and the caller keeps it up to date."""
         self._nodes = nodes
-        logs = capture_logs(nodes)
+        logs = capture_raft_logs(nodes)
         self._recording = ProtocolRecording(lanes=list(logs), first_logs=logs)
         self._started_at_ms = self._now_ms = now_ms
         self._commit_index = max(log.committed for log in logs.values())
@@ -52,7 +52,7 @@ class ProtocolRecorder:
 
     def finish(self) -> ProtocolRecording:
         leader = find_leader(self._nodes)
-        self._recording.last_logs = capture_logs(self._nodes)
+        self._recording.last_logs = capture_raft_logs(self._nodes)
         self._recording.leader = leader.node_id if leader else None
         self._recording.failure = "" if leader else "There is still no leader."
         self._recording.end_ms = self._now_ms - self._started_at_ms
@@ -67,7 +67,7 @@ class ProtocolRecorder:
         # "" keeps the state that the diagram shows for the node.
         state: LaneState = "" if name in nodes else "down"
         self._add_event_unless_repeated(
-            StoryEvent(at_ms, name, f"{name} {description}", capture_logs(nodes), state=state)
+            StoryEvent(at_ms, name, f"{name} {description}", capture_raft_logs(nodes), state=state)
         )
 
     def record_tick(self, now_ms: int, sent: Sequence[Envelope]) -> None:
@@ -114,9 +114,9 @@ def find_leader(nodes: NodesById) -> ConsensusNode | None:
     return next((node for node in nodes.values() if isinstance(node.role, Leader)), None)
 
 
-def capture_logs(nodes: NodesById) -> dict[str, LogView]:
+def capture_raft_logs(nodes: NodesById) -> dict[str, NodeLogSummary]:
     return {
-        name: LogView(
+        name: NodeLogSummary(
             terms=tuple(entry.term for entry in node.log.slice(Index(1), _NO_BYTE_LIMIT)),
             committed=node.commit_index,
             leads=isinstance(node.role, Leader),
@@ -130,7 +130,7 @@ def _build_message_events(at_ms: int, nodes: NodesById, sent: Sequence[Envelope]
     groups: dict[tuple[NodeId, type], list[Envelope]] = {}
     for envelope in sent:
         if not isinstance(envelope.message, messages.Heartbeat | messages.HeartbeatReply):
-            is_request = _get_reply_verdict(envelope.message) is None
+            is_request = _get_reply_outcome(envelope.message) is None
             requester = envelope.sender if is_request else envelope.receiver
             groups.setdefault((requester, type(envelope.message)), []).append(envelope)
     return [_build_message_event(at_ms, nodes, requester, group) for (requester, _), group in groups.items()]
@@ -145,7 +145,7 @@ def _build_message_event(
     accepted_by_peer: dict[str, bool | None] = {}
     for envelope in envelopes:
         peer = envelope.receiver if envelope.sender == requester else envelope.sender
-        accepted_by_peer[peer] = _get_reply_verdict(envelope.message)
+        accepted_by_peer[peer] = _get_reply_outcome(envelope.message)
     if issubclass(message_type, messages.PreVoteReply | messages.RequestVoteReply):
         voters = len(nodes[requester].membership.voters)
         # The candidate votes for itself.
@@ -157,13 +157,13 @@ def _build_message_event(
         at_ms=at_ms,
         node=requester,
         text=" ".join(unique_captions),
-        logs=capture_logs(nodes),
+        logs=capture_raft_logs(nodes),
         message=message_type.__name__,
         others=accepted_by_peer,
     )
 
 
-def _get_reply_verdict(message: messages.Message) -> bool | None:
+def _get_reply_outcome(message: messages.Message) -> bool | None:
     """Return True if ``message`` accepts a request, False if it rejects one, and None otherwise."""
     match message:
         case messages.PreVoteReply() | messages.RequestVoteReply():

@@ -20,7 +20,7 @@ from raftkv.storage.record import COMMIT_RECORD_BYTES
 FULL_DISK_FREE_BYTES_CHOICES = (0, 1_000, 100_000, 1_000_000)
 
 # Small enough for the log of one simulation to fill the disk.
-TIGHT_DISK_FREE_BYTES_CHOICES = (3_000, 10_000, 50_000)
+SMALL_DISK_FREE_BYTES_CHOICES = (3_000, 10_000, 50_000)
 
 _KILL_AFTER_BIT_FLIP_PROBABILITY = 0.7
 _POWER_CUT_PROBABILITY = 0.6
@@ -37,9 +37,9 @@ class DiskFaults:
         self._world = injector.world
         self._plan = injector.plan
         self._network = injector.network
-        self._count_lost_disks = count_lost_disks
+        self._count_disks_with_data_loss = count_lost_disks
         self._snapshots_fail_until_ms = float("-inf")
-        self._snapshot_step_failure_probability = 0.0
+        self._snapshot_failure_probability = 0.0
 
         # For each stopping server, a callback that corrupts its log once it has stopped.
         self._pending_corruption: dict[SimServer, Callable[[], None]] = {}
@@ -70,7 +70,7 @@ class DiskFaults:
         """Shrink a disk so that the node's own files fill it, for up to eight mean outage durations."""
         random = self._injector.random
         server = random.choice(self._injector.servers)
-        free_bytes = random.choice(TIGHT_DISK_FREE_BYTES_CHOICES)
+        free_bytes = random.choice(SMALL_DISK_FREE_BYTES_CHOICES)
         self._world.trace(f"{server.name} disk shrinks, and has {free_bytes} bytes left")
         server.files.shrink_disk(free_bytes)
         duration_ms = random.uniform(1, 8) * self._plan.outage_ms
@@ -117,7 +117,7 @@ class DiskFaults:
         if changes_members or server.has_lost_data or server.expected_disk.is_blank:
             return False
         largest_minority = (self._plan.size - 1) // 2
-        return self._count_lost_disks() < largest_minority
+        return self._count_disks_with_data_loss() < largest_minority
 
     def inject_shortened_segment(self) -> None:
         self._stop_and_corrupt_log(self._truncate_last_segment, may_crash=True)
@@ -197,7 +197,7 @@ class DiskFaults:
         """Start a period in which ``on_snapshot_step`` injects failures."""
         duration_ms = self._injector.random.uniform(1, 4) * self._plan.outage_ms
         self._snapshots_fail_until_ms = self._world.now_ms + duration_ms
-        self._snapshot_step_failure_probability = self._injector.random.choice((0.1, 0.3))
+        self._snapshot_failure_probability = self._injector.random.choice((0.1, 0.3))
 
     def on_snapshot_step(self, server: SimServer, is_transfer: bool) -> None:
         """Randomly inject a failure while the "fail_in_snapshot" fault is active.
@@ -208,15 +208,13 @@ class DiskFaults:
         injector = self._injector
         if self._world.now_ms >= self._snapshots_fail_until_ms or injector.is_stopped:
             return
-        probability = (
-            _TRANSFER_FAILURE_PROBABILITY if is_transfer else self._snapshot_step_failure_probability
-        )
+        probability = _TRANSFER_FAILURE_PROBABILITY if is_transfer else self._snapshot_failure_probability
         if injector.random.random() < probability:
             flip_bit = partial(self._try_flip_bit, suffix=".snap") if is_transfer else self._try_flip_bit
             # A bit flip is twice as likely as each other failure.
             faults = (injector.cut_power, injector.partition_temporarily, SimServer.kill, flip_bit, flip_bit)
             injector.disrupt_after_current_event(
-                server, probe="fault during a snapshot", fail=injector.random.choice(faults)
+                server, counter_name="fault during a snapshot", disrupt=injector.random.choice(faults)
             )
 
     def inject_isolate_long(self) -> None:
@@ -246,7 +244,7 @@ class DiskFaults:
 
     def inject_send_damaged_snapshot(self) -> None:
         """Partition a follower until it needs the leader's newest snapshot, and corrupt that snapshot."""
-        leader = self._injector.pick_replaceable_leader()
+        leader = self._injector.pick_leader_for_failover()
         if not self._is_safe_to_corrupt(leader):
             raise FaultNotApplicable
         follower = self._injector.pick_server_from(self._injector.other_servers(leader))

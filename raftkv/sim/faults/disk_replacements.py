@@ -56,10 +56,10 @@ class DiskReplacementFaults:
         if server.expected_disk.is_blank:
             self._world.probes["initial member lost its disk"] += 1
         is_before_bootstrap = not self._is_cluster_bootstrapped()
-        self._replace_disk(server, disk=None, description="an empty disk", is_detectable=True)
+        self._replace_disk(server, disk=None, description="an empty disk", is_detectable_by_all=True)
         if is_before_bootstrap:
             # No cluster knows the old disk yet, so don't expect a rejection. If one happens after all,
-            # ``handle_join_rejection_if_expected`` sets ``has_replaced_disk`` again.
+            # ``try_handle_join_rejection`` sets ``has_replaced_disk`` again.
             server.has_replaced_disk = server.has_detectably_replaced_disk = False
             self._wiped_at_ms[server.name] = self._world.now_ms
 
@@ -75,17 +75,17 @@ class DiskReplacementFaults:
             max_lost_disks = (self._plan.size - 1) // 2
         if not self._is_cluster_bootstrapped():
             # A single node has nothing to lose before bootstrap.
-            return self._plan.size == 1 or len(self._find_members_maybe_wiped_after_query()) < max_lost_disks
+            return self._plan.size == 1 or len(self._find_members_wiped_during_bootstrap()) < max_lost_disks
         return (
             self.member_replacer.server_being_replaced is None
             and not server.has_lost_data
-            and self.count_lost_disks() < max_lost_disks
+            and self.count_disks_with_data_loss() < max_lost_disks
         )
 
-    def count_lost_disks(self) -> int:
+    def count_disks_with_data_loss(self) -> int:
         """Count the members whose disk is replaced, corrupt or under repair. They must remain a minority."""
         lost = [server for server in self._injector.servers if server.has_lost_data]
-        return len(lost) + len(self._find_members_maybe_wiped_after_query())
+        return len(lost) + len(self._find_members_wiped_during_bootstrap())
 
     def _maybe_cut_all_power(self) -> None:
         if self._flip_coin():
@@ -100,7 +100,7 @@ class DiskReplacementFaults:
         )
 
     def _replace_disk(
-        self, server: SimServer, disk: DiskCopy | None, description: str, *, is_detectable: bool
+        self, server: SimServer, disk: DiskCopy | None, description: str, *, is_detectable_by_all: bool
     ) -> None:
         """Kill ``server`` and replace its disk with ``disk``, or with an empty disk if that is None.
 
@@ -108,23 +108,24 @@ class DiskReplacementFaults:
         """
         server.kill()
         self._world.trace(f"{server.name} gets {description}")
-        server.replace_disk(disk, is_detectable=is_detectable)
+        server.replace_disk(disk, is_detectable_by_all=is_detectable_by_all)
         if self._plan.replaces_members and self._is_cluster_bootstrapped():
             self.member_replacer.start_replacement(server)
             if self._plan.size >= 5:
                 # With five or more members, a majority remains even if a second member is partitioned.
                 bystander = self._injector.random.choice(self._injector.other_servers(server))
                 cut_links = self._network.cut_links(self._network.node_links(bystander.name))
-                self._hold_partition_until_replaced(server, cut_links)
+                self._transfer_and_heal_after_replacement(server, cut_links)
 
-    def _hold_partition_until_replaced(self, replaced: SimServer, cut_links: list[Link]) -> None:
+    def _transfer_and_heal_after_replacement(self, replaced: SimServer, cut_links: list[Link]) -> None:
         """Wait for the replacement to end, transfer leadership to ``replaced``, and then heal ``cut_links``.
 
         Until then, the partitioned node can't learn of the new disk.
         """
         if self.member_replacer.server_being_replaced is not None:
             self._injector.call_later(
-                self._plan.outage_ms / 4, partial(self._hold_partition_until_replaced, replaced, cut_links)
+                self._plan.outage_ms / 4,
+                partial(self._transfer_and_heal_after_replacement, replaced, cut_links),
             )
             return
         for leader in self._injector.current_leaders():
@@ -180,7 +181,7 @@ class DiskReplacementFaults:
             self._wipe_disk(server)
             self._injector.restart_if_down(server)
 
-    def handle_join_rejection_if_expected(self, server: SimServer) -> bool:
+    def try_handle_join_rejection(self, server: SimServer) -> bool:
         """Handle the rejection of the initial member ``server``, and return whether it was expected.
 
         There are two valid reasons:
@@ -198,14 +199,14 @@ class DiskReplacementFaults:
         if was_removed:
             server.starts_as_new_member = True
             return True
-        if server not in self._find_members_maybe_wiped_after_query():
+        if server not in self._find_members_wiped_during_bootstrap():
             return False
         server.has_replaced_disk = True
         if self._plan.replaces_members:
             self.member_replacer.start_replacement(server)
         return True
 
-    def _find_members_maybe_wiped_after_query(self) -> list[SimServer]:
+    def _find_members_wiped_during_bootstrap(self) -> list[SimServer]:
         """Return the unjoined members that may have been wiped too late in the bootstrap to join.
 
         One initial member queries the others for their disks' ids, and then creates the cluster. A member
@@ -249,10 +250,12 @@ class DiskReplacementFaults:
         elif self._can_all_members_detect_stale_copy(server, copy.expected_disk):
             self._world.probes["copy from before a known start"] += 1
             self._maybe_cut_all_power()
-            self._replace_disk(server, copy, "an older copy, as all know,", is_detectable=True)
+            self._replace_disk(server, copy, "an older copy, as all know,", is_detectable_by_all=True)
         elif self._can_leader_detect_stale_copy(server, copy.expected_disk):
             self._world.probes["copy from before an acknowledgement"] += 1
-            self._replace_disk(server, copy, "an older copy, as the leader knows,", is_detectable=False)
+            self._replace_disk(
+                server, copy, "an older copy, as the leader knows,", is_detectable_by_all=False
+            )
         else:
             has_voted = copy.expected_disk.hard_state != server.expected_disk.hard_state
             has_restarted = copy.expected_disk.incarnation != server.expected_disk.incarnation

@@ -66,7 +66,7 @@ class HistoryFaults:
         for server in servers:
             if skew_ms < server.clock_skew_ms:
                 self._world.probes["clock set back"] += 1
-            self._world.record_story_event(server.name, f"has a clock that is {skew_ms / 1000:+.0f} s off")
+            self._world.record_timeline_event(server.name, f"has a clock that is {skew_ms / 1000:+.0f} s off")
             server.clock_skew_ms = skew_ms
 
     def inject_flip_archive_bits(self) -> None:
@@ -85,7 +85,7 @@ class HistoryFaults:
                 candidates = (page_start + random.randrange(_PAGE_BYTES) for _ in range(100))
                 offset = next((candidate for candidate in candidates if data[candidate]), page_start)
                 data[offset] ^= 1 << random.randrange(8)
-        self._world.record_story_event(server.name, "has flipped bits in its archive")
+        self._world.record_timeline_event(server.name, "has flipped bits in its archive")
         self.corrupted_servers.add(server.name)
         server.archive.write_corrupted_data(bytes(data))
 
@@ -93,7 +93,7 @@ class HistoryFaults:
         """Kill a node and delete its archive, as an operator might."""
         server = self._injector.pick_server_from(self._injector.servers)
         server.kill()
-        self._world.record_story_event(server.name, "loses its archive")
+        self._world.record_timeline_event(server.name, "loses its archive")
         self.corrupted_servers.add(server.name)
         server.archive.delete()
 
@@ -101,7 +101,7 @@ class HistoryFaults:
         """Simulate another program that fills a disk, completely or nearly, for a few seconds."""
         server = self._injector.pick_server_from(self._injector.servers)
         free_bytes = self._injector.random.choice(_FREE_BYTES_CHOICES)
-        self._world.record_story_event(server.name, f"has {free_bytes} bytes left on its disk")
+        self._world.record_timeline_event(server.name, f"has {free_bytes} bytes left on its disk")
         self.degraded_servers.add(server.name)
         server.files.fill_disk(free_bytes)
         self._schedule_fault_end(server.files.restore_free_space)
@@ -110,7 +110,7 @@ class HistoryFaults:
         """Make every access to an archive fail for a few seconds, sometimes with a snapshot meanwhile."""
         server = self._injector.pick_server_from(self._injector.servers)
         error = server.archive.injected_error = self._injector.random.choice(_TRANSIENT_ERRORS)
-        self._world.record_story_event(server.name, f"gets {error.__name__} from its archive")
+        self._world.record_timeline_event(server.name, f"gets {error.__name__} from its archive")
         self.degraded_servers.add(server.name)
         if self._injector.random.random() < 0.5:
             self._injector.call_later(1_000, server.take_snapshot)
@@ -119,7 +119,7 @@ class HistoryFaults:
     def inject_slow_archive(self) -> None:
         """Slow down a disk for a while: slightly for the log, and more for the archive."""
         server = self._injector.pick_server_from(self._injector.servers)
-        self._world.record_story_event(server.name, "has a slow disk")
+        self._world.record_timeline_event(server.name, "has a slow disk")
         server.archive.wakeup_delay_ms = self._injector.random.choice((200.0, 1_500.0))
         self._injector.slow_down_disk(server, fsync_delay_ms=100.0)
         self._schedule_fault_end(partial(setattr, server.archive, "wakeup_delay_ms", 0.0))
@@ -135,7 +135,7 @@ class HistoryFaults:
         )
         cut_links = injector.network.cut_links(injector.network.node_links(follower.name))
         duration_ms = injector.random.uniform(3_000, 8_000)
-        self._world.record_story_event(follower.name, "is cut off for long")
+        self._world.record_timeline_event(follower.name, "is cut off for long")
         # Take two snapshots, because a node retains its log back to the older of its two newest snapshots.
         for before_healing_ms in (1_000, 500):
             injector.call_later(duration_ms - before_healing_ms, self._take_snapshots)

@@ -82,7 +82,7 @@ class FaultInjector:
         """Pick the name of a running server, or return the first name if all servers are down."""
         return self.pick_running_server().name if self.running_servers() else self.server_names[0]
 
-    def pick_replaceable_leader(self) -> SimServer:
+    def pick_leader_for_failover(self) -> SimServer:
         """Pick a leader. Requires at least three nodes, so that the others can elect a successor."""
         return self.pick_server_from(self.current_leaders() if len(self.server_names) >= 3 else [])
 
@@ -106,7 +106,7 @@ class FaultInjector:
             server.transfer_leadership(target, self.plan.request_timeout_ms)
 
     def disrupt_after_current_event(
-        self, server: SimServer, probe: str, fail: Callable[[SimServer], object]
+        self, server: SimServer, counter_name: str, disrupt: Callable[[SimServer], object]
     ) -> None:
         """Disrupt ``server`` right after the current event, without any simulated time passing.
 
@@ -117,8 +117,8 @@ class FaultInjector:
 
         def disrupt_if_running() -> None:
             if server.process_number == process_number and server.is_up:
-                self.world.probes[probe] += 1
-                fail(server)
+                self.world.probes[counter_name] += 1
+                disrupt(server)
 
         self.call_later(0.0, disrupt_if_running)
 
@@ -139,7 +139,7 @@ class FaultInjector:
         """
         cut_links = self.network.cut_links(links)
         # The empty name marks an event that concerns no particular node.
-        self.world.record_story_event("", f"cut {format_links(cut_links)}")
+        self.world.record_timeline_event("", f"cut {format_links(cut_links)}")
         notify_probability = self.random.choice((0.0, 0.5, 1.0))
         for sender, receiver in cut_links:
             if self.random.random() < notify_probability:
@@ -148,5 +148,5 @@ class FaultInjector:
         return bool(cut_links)
 
     def heal_links(self, links: list[Link]) -> None:
-        self.world.record_story_event("", f"heal {format_links(links)}")
+        self.world.record_timeline_event("", f"heal {format_links(links)}")
         self.network.heal_links(links)

@@ -35,7 +35,7 @@ class _LogForkState:
     first_leader: SimServer
 
     # The node that is connected to both leaders, and adopts both logs.
-    hub: SimServer
+    bridge: SimServer
 
     # None until it is elected. Killed once it has written its first entry.
     second_leader: SimServer | None = None
@@ -99,7 +99,9 @@ class LeaderFaults:
     def _maybe_fail_after_election_or_commit(self, name: NodeId, fail: Callable[[SimServer], object]) -> None:
         if self._world.now_ms < self._fail_on_progress_until_ms:
             self._injector.disrupt_after_current_event(
-                self._injector.servers_by_name[name], probe="fault after an election or commit", fail=fail
+                self._injector.servers_by_name[name],
+                counter_name="fault after an election or commit",
+                disrupt=fail,
             )
 
     def _cut_outgoing_or_all_links(self, server: SimServer) -> None:
@@ -112,20 +114,21 @@ class LeaderFaults:
 
         The replicated clock must not count the time that it spent partitioned.
         """
-        leader = self._injector.pick_replaceable_leader()
+        leader = self._injector.pick_leader_for_failover()
         cut_links = self._network.cut_links(self._list_outgoing_and_incoming_links(leader))
         self._world.trace(f"{leader.name} is cut off until another one leads")
         until_ms = self._world.now_ms + 4 * self._plan.timing.election_timeout_max_ms
-        self._transfer_back_after_election(leader, cut_links, until_ms)
+        self._return_leadership_after_election(leader, cut_links, until_ms)
 
-    def _transfer_back_after_election(
+    def _return_leadership_after_election(
         self, old_leader: SimServer, cut_links: list[Link], until_ms: float
     ) -> None:
         """Poll for a new leader until ``until_ms``, then heal the links and request a transfer back."""
         successors = [server for server in self._injector.current_leaders() if server is not old_leader]
         if not successors and self._world.now_ms < until_ms:
             self._injector.call_later(
-                POLL_INTERVAL_MS, partial(self._transfer_back_after_election, old_leader, cut_links, until_ms)
+                POLL_INTERVAL_MS,
+                partial(self._return_leadership_after_election, old_leader, cut_links, until_ms),
             )
             return
         self._injector.heal_links(cut_links)
@@ -141,7 +144,7 @@ class LeaderFaults:
 
         This tests leader leases, and that the replicated clock advances only under a working leader.
         """
-        leader = self._injector.pick_replaceable_leader()
+        leader = self._injector.pick_leader_for_failover()
         variants: list[Callable[[SimServer], None]] = [
             self._delay_follower_replies,
             self._isolate_and_notify_followers,
@@ -265,7 +268,7 @@ class LeaderFaults:
             )
 
         def cut() -> None:
-            self._world.record_story_event(name="", action=f"cut {format_links(links)}")
+            self._world.record_timeline_event(name="", action=f"cut {format_links(links)}")
             cut_links = self._network.cut_links(links)
             self._injector.call_later(duration_ms, partial(self._injector.heal_links, cut_links))
 
@@ -300,31 +303,32 @@ class LeaderFaults:
         fork = self._current_fork
         if fork is None or self._injector.is_stopped:
             return
-        if new_leader_name == fork.hub.name:
+        if new_leader_name == fork.bridge.name:
             # Keep the partition for a few of the bridge's slow fsyncs, so that only the fork's two leaders
             # have acknowledged its entries when its first write completes.
-            self._injector.call_later(4 * fork.hub.extra_fsync_delay_ms, partial(self._end_log_fork, fork))
+            self._injector.call_later(4 * fork.bridge.extra_fsync_delay_ms, partial(self._end_log_fork, fork))
         elif fork.second_leader is None:
             fork.second_leader = self._injector.servers_by_name[new_leader_name]
             self._cut_all_links_except(fork, links=())  # Isolate every node.
             # Give the second leader time to write its first entry.
             self._injector.call_later(
-                3 * self._plan.fsync_ms, partial(self._connect_hub_to_both_leaders, fork, fork.second_leader)
+                3 * self._plan.fsync_ms,
+                partial(self._set_up_bridge_between_leaders, fork, fork.second_leader),
             )
 
-    def _connect_hub_to_both_leaders(self, fork: _LogForkState, second_leader: SimServer) -> None:
+    def _set_up_bridge_between_leaders(self, fork: _LogForkState, second_leader: SimServer) -> None:
         """Restart the second leader, slow down the bridge's disk, and connect the bridge to both leaders."""
         if fork is not self._current_fork:
             return
         second_leader.kill()
         self._injector.restart_if_down(second_leader)
-        fork.hub.extra_fsync_delay_ms = (
+        fork.bridge.extra_fsync_delay_ms = (
             self._injector.random.uniform(0.1, 0.3) * self._plan.timing.election_timeout_min_ms
         )
 
         # Slow down the second leader's disk too, so that its Paxos promise arrives after the first leader's.
-        second_leader.extra_fsync_delay_ms = fork.hub.extra_fsync_delay_ms / 4
-        from_bridge = [(fork.hub.name, leader.name) for leader in (fork.first_leader, second_leader)]
+        second_leader.extra_fsync_delay_ms = fork.bridge.extra_fsync_delay_ms / 4
+        from_bridge = [(fork.bridge.name, leader.name) for leader in (fork.first_leader, second_leader)]
         to_bridge = [(leader, bridge) for bridge, leader in from_bridge]
         self._cut_all_links_except(fork, from_bridge + to_bridge)
 

@@ -31,7 +31,7 @@ class MinorityReadFaults:
 
     def inject_minority_reads(self) -> None:
         """Partition a leader with one peer. If none is suitable, try to add a learner for next time."""
-        leader = self._injector.pick_replaceable_leader()
+        leader = self._injector.pick_leader_for_failover()
         assert leader.consensus is not None
         membership = leader.consensus.membership
         others = [server for server in self._injector.other_servers(leader) if server.accepts_requests]
@@ -56,7 +56,7 @@ class MinorityReadFaults:
             for sender, receiver in self._network.links
             if (sender in minority) != (receiver in minority)
         )
-        self._world.record_story_event("", f"cut {format_links(cut_links)}")
+        self._world.record_timeline_event("", f"cut {format_links(cut_links)}")
         # A stale read is only possible until CheckQuorum makes the old leader step down. To get a new leader
         # before that, let the majority see its connections to the old one break.
         for name in self._injector.server_names:

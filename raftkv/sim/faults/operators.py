@@ -54,7 +54,7 @@ class MemberReplacer:
     """
 
     def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
-        self._checks = context.safety_checker
+        self._safety_checker = context.safety_checker
         self._servers = servers
         self._world = context.world
         self._plan = context.plan
@@ -80,7 +80,7 @@ class MemberReplacer:
         server = self.server_being_replaced
         assert server is not None
         # The last committed membership.
-        membership = self._checks.membership
+        membership = self._safety_checker.committed_membership
         if not membership.is_joint:
             if server.starts_as_new_member and server.name in membership.voters:
                 self._finish_replacement(server)
@@ -109,7 +109,7 @@ class MemberReplacer:
         self._request_deadline_ms = self._world.now_ms + self.request_timeout_ms
         if isinstance(change, AddLearner):
             self._reset_as_new_member(server)
-        self._request_change(change)
+        self._send_membership_request(change)
 
     def _choose_next_membership_change(
         self, server: SimServer, membership: Membership
@@ -123,11 +123,11 @@ class MemberReplacer:
         """Give ``server`` an empty data directory, so that it joins as a new member."""
         server.kill()
         # Unlike a disk that a fault has replaced, this one must be accepted by the members.
-        server.replace_disk(disk=None, is_detectable=False)
-        self._checks.discard_votes(server.name)
+        server.replace_disk(disk=None, is_detectable_by_all=False)
+        self._safety_checker.discard_votes(server.name)
         server.starts_as_new_member = True
 
-    def _request_change(self, change: MembershipChange) -> None:
+    def _send_membership_request(self, change: MembershipChange) -> None:
         members = [server for server in self._servers.values() if not server.has_replaced_disk]
         available = [server for server in members if server.accepts_requests]
         if available:

@@ -26,7 +26,7 @@ class ProcessFaults:
         self._world = injector.world
         self._plan = injector.plan
 
-        self._pending_slice_faults = 0
+        self._queued_mid_apply_faults = 0
 
     def inject_power_cut(self) -> None:
         self._injector.pick_running_server().cut_power(self._injector.random.choice(list(TornWriteMode)))
@@ -41,15 +41,15 @@ class ProcessFaults:
 
     def inject_strike_in_slice(self) -> None:
         """Queue a crash or snapshot request, to be injected while a large command is partly applied."""
-        self._pending_slice_faults += 1
+        self._queued_mid_apply_faults += 1
 
-    def on_slice(self, server: SimServer) -> None:
+    def maybe_inject_mid_apply_fault(self, server: SimServer) -> None:
         """Randomly inject a queued fault. Called between the time slices in which a command is applied."""
         injector = self._injector
-        if not self._pending_slice_faults or injector.is_stopped:
+        if not self._queued_mid_apply_faults or injector.is_stopped:
             return
         if injector.random.random() < _FAULT_PER_SLICE_PROBABILITY:
-            self._pending_slice_faults -= 1
+            self._queued_mid_apply_faults -= 1
             if server.accepts_requests and injector.random.random() < _SNAPSHOT_INSTEAD_OF_CRASH_PROBABILITY:
                 injector.disrupt_after_current_event(
                     server, "snapshot requested between slices", SimServer.take_snapshot

@@ -42,7 +42,7 @@ class FaultScheduler:
         self.attempted_faults: tuple[ScheduledFault, ...] = ()
         self.member_replacer = MemberReplacer(context, servers)
         self.disk_replacements = DiskReplacementFaults(injector, self.member_replacer)
-        self.disks = DiskFaults(injector, self.disk_replacements.count_lost_disks)
+        self.disks = DiskFaults(injector, self.disk_replacements.count_disks_with_data_loss)
         self.leaders = LeaderFaults(injector)
         self.processes = ProcessFaults(injector)
         self.history = HistoryFaults(injector)
@@ -68,7 +68,7 @@ class FaultScheduler:
         if self._injector.is_stopped:
             return
         self.attempted_faults += (fault,)
-        self._world.record_story_event("", f"fault {fault.number} {fault.kind}")
+        self._world.record_timeline_event("", f"fault {fault.number} {fault.kind}")
         # Each fault has its own seed, so that omitting one doesn't change the random numbers with which the
         # others start.
         self._injector.random = Random(fault.seed)

@@ -75,9 +75,9 @@ def draw_plan(seed: int, random: Random, consensus: str = "raft") -> SimulationP
     plan = maybe_add_gray_failures(plan, make_random(salt="gray failures"))
     plan = _add_follower_pacing(plan, seed)
     plan = maybe_add_lost_log_tails(plan, make_random(salt="ends of logs"))
-    plan = maybe_add_kv_features(plan, make_random(salt="machine"))
-    plan = maybe_add_disk_shortages(plan, make_random(salt="shortages"))
-    plan = maybe_add_minority_reads(plan, make_random(salt="minority reads"))
+    plan = maybe_add_advanced_kv_operations(plan, make_random(salt="machine"))
+    plan = maybe_add_full_and_slow_disks(plan, make_random(salt="shortages"))
+    plan = maybe_add_minority_partition_reads(plan, make_random(salt="minority reads"))
     plan = maybe_add_corrupt_snapshots(plan, make_random(salt="snapshots"))
     if consensus != "raft":
         plan = maybe_add_divergent_logs(plan, make_random(salt="forks"))
@@ -209,7 +209,7 @@ def _draw_mixed_fault_rates(random: Random, timing: RaftTiming) -> _FaultRates:
 # -- optional features -------------------------------------------------------------------------------------
 
 
-def _is_selected(random: Random, *, probability: float) -> bool:
+def _flip_coin(random: Random, *, probability: float) -> bool:
     return random.random() < probability
 
 
@@ -219,7 +219,7 @@ def maybe_add_spare_servers(plan: SimulationPlan, random: Random) -> SimulationP
     Disk corruption is excluded, because the nodes with corrupt disks could become a majority as the voters
     change.
     """
-    if not _is_selected(random, probability=0.3):
+    if not _flip_coin(random, probability=0.3):
         return plan
     membership_changes = MEMBER_CHANGE_FAULT, _draw_fault_rate(random, plan.timing, per_timeout=(0.3, 3))
     return replace(
@@ -236,7 +236,7 @@ def _exclude_corruption_faults(plan: SimulationPlan) -> _FaultRates:
 def maybe_add_stale_leaders(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add leaders that are replaced without noticing (``leader_faults.py``)."""
     has_leases = plan.timing.lease_ms > 0
-    if not _is_selected(random, probability=0.6 if has_leases else 0.3):
+    if not _flip_coin(random, probability=0.6 if has_leases else 0.3):
         return plan
     per_second = _draw_fault_rate(random, plan.timing, per_timeout=(0.1, 0.4))
     faults = (*plan.fault_rates, ("stale_leader", per_second))
@@ -246,7 +246,7 @@ def maybe_add_stale_leaders(plan: SimulationPlan, random: Random) -> SimulationP
     return replace(plan, fault_rates=faults, lease_read_fraction=lease_read_fraction)
 
 
-def maybe_add_minority_reads(plan: SimulationPlan, random: Random) -> SimulationPlan:
+def maybe_add_minority_partition_reads(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add partitions that leave the leader with one peer, which clients read from (``minority_reads.py``).
 
     The remaining nodes must form a majority, which requires five voters, or three voters and a learner. Plans
@@ -255,7 +255,7 @@ def maybe_add_minority_reads(plan: SimulationPlan, random: Random) -> Simulation
     """
     has_long_lease = plan.timing.lease_ms > plan.timing.election_timeout_min_ms / 2
     min_voters = 3 if plan.spare_count else 5
-    if has_long_lease or plan.size < min_voters or not _is_selected(random, probability=0.8):
+    if has_long_lease or plan.size < min_voters or not _flip_coin(random, probability=0.8):
         return plan
     per_second = _draw_fault_rate(random, plan.timing, per_timeout=(0.2, 0.6))
     return replace(plan, fault_rates=(*plan.fault_rates, (MINORITY_READS_FAULT, per_second)))
@@ -263,7 +263,7 @@ def maybe_add_minority_reads(plan: SimulationPlan, random: Random) -> Simulation
 
 def maybe_add_disk_replacements(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add disks that are lost or restored from an old copy (``disk_replacements.py``)."""
-    if plan.spare_count or plan.size < 3 or not _is_selected(random, probability=0.4):
+    if plan.spare_count or plan.size < 3 or not _flip_coin(random, probability=0.4):
         return plan
     per_second = _draw_fault_rate(random, plan.timing, per_timeout=(0.1, 0.4))
     lost_disk, old_copy = DISK_REPLACEMENT_FAULTS
@@ -286,16 +286,16 @@ def maybe_add_lost_log_tails(plan: SimulationPlan, random: Random) -> Simulation
     In most of these plans, nodes repair their logs.
     """
     changes_members = plan.spare_count or plan.replaces_members
-    if changes_members or plan.size < 3 or not _is_selected(random, probability=0.2):
+    if changes_members or plan.size < 3 or not _flip_coin(random, probability=0.2):
         return plan
     per_second = _draw_fault_rate(random, plan.timing, per_timeout=(0.05, 0.3))
     faults = (*plan.fault_rates, *((kind, per_second) for kind in LOG_TAIL_FAULTS))
     return replace(plan, fault_rates=faults, repairs_corruption=random.random() < 0.8)
 
 
-def maybe_add_disk_shortages(plan: SimulationPlan, random: Random) -> SimulationPlan:
+def maybe_add_full_and_slow_disks(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add disks that are temporarily low on space, full or slow (``disk_faults.py``)."""
-    if not _is_selected(random, probability=0.1):
+    if not _flip_coin(random, probability=0.1):
         return plan
     rates = dict(plan.fault_rates)
     for kind in DISK_SHORTAGE_FAULTS:
@@ -310,7 +310,7 @@ def maybe_add_corrupt_snapshots(plan: SimulationPlan, random: Random) -> Simulat
     snapshot.
     """
     changes_members = plan.spare_count or plan.replaces_members
-    if changes_members or plan.size < 3 or not _is_selected(random, probability=0.025):
+    if changes_members or plan.size < 3 or not _flip_coin(random, probability=0.025):
         return plan
     faults = ((CORRUPT_SNAPSHOT_FAULT, _draw_fault_rate(random, plan.timing, per_timeout=(0.3, 0.6))),)
     # The leader retains no extra entries for slow followers, so they need the snapshot.
@@ -319,7 +319,7 @@ def maybe_add_corrupt_snapshots(plan: SimulationPlan, random: Random) -> Simulat
 
 def maybe_add_bootstrap_faults(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Make the initial members bootstrap the cluster while faults occur."""
-    if not _is_selected(random, probability=0.2):
+    if not _flip_coin(random, probability=0.2):
         return plan
     bootstrap_faults = (BOOTSTRAP_FAULT, random.choice((0.5, 3.0, 10.0)))
     return replace(
@@ -329,7 +329,7 @@ def maybe_add_bootstrap_faults(plan: SimulationPlan, random: Random) -> Simulati
 
 def maybe_add_gray_failures(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add gray failures (Huang et al., HotOS 2017): part of a node fails while its heartbeats continue."""
-    if not _is_selected(random, probability=0.3):
+    if not _flip_coin(random, probability=0.3):
         return plan
     timing = plan.timing
     disk_timeout_ms = random.uniform(0.5, 2) * timing.election_timeout_max_ms
@@ -360,9 +360,9 @@ def min_bandwidth_bytes_per_ms(limits: RaftLimits, timing: RaftTiming) -> float:
     return limits.max_urgent_bytes / (_MAX_HEARTBEAT_DELAY_FRACTION * heartbeat_tolerance_ms)
 
 
-def maybe_add_kv_features(plan: SimulationPlan, random: Random) -> SimulationPlan:
+def maybe_add_advanced_kv_operations(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Add leases, transactions, watches and reads of earlier revisions."""
-    if not _is_selected(random, probability=0.4):
+    if not _flip_coin(random, probability=0.4):
         return plan
     timeout_ms = plan.timing.election_timeout_max_ms
     features = FeaturesPlan(
@@ -388,7 +388,7 @@ def maybe_add_low_memory(plan: SimulationPlan, random: Random) -> SimulationPlan
     """Add slow disks, and a memory limit so low that logs fill up while a snapshot is being taken."""
     if plan.gray_failure or plan.size < 3 or not plan.snapshots.trigger_bytes:
         return plan
-    if not _is_selected(random, probability=0.15):
+    if not _flip_coin(random, probability=0.15):
         return plan
     faults = (*plan.fault_rates, ("slow_disk", _draw_fault_rate(random, plan.timing, per_timeout=(0.1, 0.5))))
     return replace(
@@ -405,7 +405,7 @@ def maybe_add_divergent_logs(plan: SimulationPlan, random: Random) -> Simulation
 
     These faults need five voters, because two of three are already a majority.
     """
-    if not _is_selected(random, probability=0.3):
+    if not _flip_coin(random, probability=0.3):
         return plan
     # Retain at most two of the basic faults.
     other_faults = [(kind, rate) for kind, rate in plan.fault_rates if kind in FAULTS][:2]

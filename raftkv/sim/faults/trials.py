@@ -159,9 +159,9 @@ def _run_low_bandwidth_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]
     bytes_per_ms = min_bandwidth_bytes_per_ms(sim.plan.limits, sim.plan.timing)
     sim.network.limit_bandwidth(sim.network.links, bytes_per_ms)
 
-    _run_large_value_load(sim, servers, leader, bytes_per_ms)
+    _run_large_value_workload(sim, servers, leader, bytes_per_ms)
     sim.run_until_converged(servers)
-    _write_past_urgent_byte_limit(sim, leader)
+    _overfill_heartbeat_connection(sim, leader)
     sim.run_until_converged(servers)
 
     if sim.safety_checker.election_count != elections_before:
@@ -176,7 +176,7 @@ def _count_append_rejections(sim: ClusterUnderTest, servers: Sequence[SimServer]
     return sum(sim.network.append_rejections[server.name] for server in servers)
 
 
-def _run_large_value_load(
+def _run_large_value_workload(
     sim: ClusterUnderTest, servers: Sequence[SimServer], leader: SimServer, bytes_per_ms: float
 ) -> None:
     """Send requests to all ``servers`` for a while, and check that no uncommitted batch is appended again.
@@ -205,7 +205,7 @@ def _run_large_value_load(
             raise InvariantViolation(f"{leader.name} appended a batch again before it was committed")
 
 
-def _write_past_urgent_byte_limit(sim: ClusterUnderTest, leader: SimServer) -> None:
+def _overfill_heartbeat_connection(sim: ClusterUnderTest, leader: SimServer) -> None:
     """Write two values that together exceed the limit of the connection that carries heartbeats.
 
     If the second were sent on the connection for bulk data instead, it could overtake the first.
@@ -231,7 +231,7 @@ def _run_full_disk_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) ->
     for server in full_servers:
         server.files.fill_disk(random.choice(FULL_DISK_FREE_BYTES_CHOICES))
     servers_with_space = [server for server in servers if server not in full_servers]
-    if any(server.name in sim.safety_checker.membership.voters for server in servers_with_space):
+    if any(server.name in sim.safety_checker.committed_membership.voters for server in servers_with_space):
         sim.world.probes["leader with a full disk replaced"] += 1
         sim.run_until(
             sim.recovery_timeout_ms,
@@ -278,7 +278,7 @@ def _run_slow_member_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) 
     limit_bytes = int(MemoryBudget.from_total(sim.plan.memory_bytes).log_bytes)
     max_tolerated_bytes = _measure_log_bytes(slow_server) + _MAX_LOG_GROWTH_FACTOR * limit_bytes
     for _ in range(_LOG_FILL_COUNT * _VALUES_PER_LOG):
-        _require_write_succeeds(sim, servers, leader, random.randbytes(limit_bytes // _VALUES_PER_LOG))
+        _write_or_fail(sim, servers, leader, random.randbytes(limit_bytes // _VALUES_PER_LOG))
         if _measure_log_bytes(slow_server) > max_tolerated_bytes:
             raise InvariantViolation(
                 f"{slow_server.name} has {_measure_log_bytes(slow_server)} bytes of log, limit {limit_bytes}"
@@ -288,14 +288,14 @@ def _run_slow_member_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) 
     sim.run_until_converged(servers)
     sim.run_until(
         sim.recovery_timeout_ms,
-        lambda: all(map(_believes_all_logs_have_space, servers)),
+        lambda: all(map(_reports_no_full_logs, servers)),
         servers,
         error="a log stays full",
     )
     sim.check_availability(servers)
 
 
-def _require_write_succeeds(
+def _write_or_fail(
     sim: ClusterUnderTest, servers: Sequence[SimServer], server: SimServer, value: bytes
 ) -> None:
     """Write ``value`` with a real client's admission checks. It may wait for capacity, but must succeed."""
@@ -315,7 +315,7 @@ def _measure_log_bytes(server: SimServer) -> int:
     return sum(len(entry.data) for entry in log.slice(Index(log.boundary.index + 1), _NO_BYTE_LIMIT))
 
 
-def _believes_all_logs_have_space(server: SimServer) -> bool:
+def _reports_no_full_logs(server: SimServer) -> bool:
     """Return whether ``server`` accepts the leader's entries, and knows of no member with a full log."""
     node = server.node
     if node is None or node.replica.node.is_replication_paused:
@@ -328,7 +328,7 @@ def _find_leader(servers: Sequence[SimServer]) -> SimServer:
 
 
 def _is_voter_majority(sim: ClusterUnderTest, servers: Collection[SimServer]) -> bool:
-    voters = sim.safety_checker.membership.voters
+    voters = sim.safety_checker.committed_membership.voters
     return 2 * sum(server.name in voters for server in servers) > len(voters)
 
 

@@ -24,9 +24,9 @@ from raftkv.client.http.transport import build_request_target
 from raftkv.client.requests import QueryParams, Request, parse_error_response
 from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import NotFound, RaftkvError
-from raftkv.sim.history.groups import HistoryClusterRegistry
+from raftkv.sim.history.groups import HistoryGroupRegistry
 from raftkv.sim.history.model import (
-    ModelVersion,
+    KeyVersionRecord,
     ObservedVersion,
     ObservedWatchEvent,
     PendingRollback,
@@ -94,13 +94,13 @@ class DiffSummary(NamedTuple):
     keys_without_history: list[bytes]
 
 
-class CheckedHistoryClients:
+class HistoryCheckingClient:
     """Sends history requests, checks the responses, and updates the coverage counters (``world.probes``).
 
     The methods raise ``RaftkvError`` if a member rejects a request or doesn't respond.
     """
 
-    def __init__(self, clusters: HistoryClusterRegistry) -> None:
+    def __init__(self, clusters: HistoryGroupRegistry) -> None:
         self._clusters = clusters
         self._world = clusters.world
         self._model = clusters.model
@@ -154,7 +154,7 @@ class CheckedHistoryClients:
         tolerance_ms = _JUMP_TOLERANCE_MS if self._clusters.clock_jumps else _ROUNDING_TOLERANCE_MS
         # A time that still lies in the future shows the current state, which may be as old as the request.
         earliest_at_ms = min(earliest_at_ms, requested_at_ms)
-        return self._model.make_point_between(
+        return self._model.make_point_in_time_range(
             query_value, earliest_at_ms - tolerance_ms, latest_at_ms + tolerance_ms, responded_at_ms
         )
 
@@ -176,34 +176,34 @@ class CheckedHistoryClients:
             return earliest_at_ms, latest_at_ms
 
         relevant_since_ms = earliest_at_ms - _JUMP_TOLERANCE_MS
-        are_timestamps_reliable = self._are_change_times_reliable_since(relevant_since_ms)
+        are_timestamps_reliable = self._are_timestamps_reliable_since(relevant_since_ms)
         if are_timestamps_reliable and self._have_clocks_agreed_since(relevant_since_ms):
             self._world.probes["moment after a jump of clocks"] += 1
             return earliest_at_ms, latest_at_ms
         if isinstance(when, WallClockReading):
-            return self._compute_bounds_for_any_skew(when)
+            return self._compute_worst_case_time_bounds(when)
         if are_timestamps_reliable:
             # An age that spans a forward jump doesn't reach back far enough, so there is no upper bound.
             return earliest_at_ms, inf
         return -inf, inf
 
-    def _are_change_times_reliable_since(self, since_ms: float) -> bool:
+    def _are_timestamps_reliable_since(self, since_ms: float) -> bool:
         """Return whether the timestamps in the stored history are correct despite the clock jumps.
 
         That requires a single Raft group, because each has its own clocks. It also requires that no backward
         jump went undetected, which can happen while there is no leader.
         """
         is_single_group = len(self._clusters.all_groups) == 1
-        were_all_jumps_detected = self._clusters.jumps_undetected_until_ms < since_ms
+        were_all_jumps_detected = self._clusters.timestamps_unreliable_until_ms < since_ms
         return is_single_group and were_all_jumps_detected
 
     def _have_clocks_agreed_since(self, since_ms: float) -> bool:
         """Return whether all members' clocks show the same time, and none has jumped since ``since_ms``."""
-        distinct_skews_ms = {server.clock_skew_ms for server in self._clusters.member_servers()}
+        distinct_skews_ms = {server.clock_skew_ms for server in self._clusters.list_member_servers()}
         last_jump = self._clusters.clock_jumps[-1]
         return len(distinct_skews_ms) == 1 and last_jump.at_ms < since_ms
 
-    def _compute_bounds_for_any_skew(self, reading: WallClockReading) -> tuple[float, float]:
+    def _compute_worst_case_time_bounds(self, reading: WallClockReading) -> tuple[float, float]:
         """Return the earliest and latest virtual time of ``reading``, given every skew that a clock has had.
 
         For example, if a clock was ever 3000 ms ahead, ``EPOCH_MS + 5000`` lies between 2000 and 5000.
@@ -307,7 +307,7 @@ class CheckedHistoryClients:
                 after = _parse_observed_version(changes[key]["after"])
                 model.check_observed_version(member, until, key, after, requested_at_ms)
             else:
-                model.check_unchanged(member, (since, until), key)
+                model.check_key_omitted_from_diff(member, (since, until), key)
         self._world.probes["diff with unknown keys" if keys_without_history else "diff complete"] += 1
         return DiffSummary(since, until, keys_without_history)
 
@@ -343,7 +343,7 @@ class CheckedHistoryClients:
         requested_at_ms = self._world.now_ms
         pages = await self._fetch_all_pages(server, "GET /v1/history", {"key": key})
         listed = [
-            ModelVersion(
+            KeyVersionRecord(
                 version["revision"],
                 version["item"]["value"].encode() if version["item"] else None,
                 version["user"] or "",
@@ -368,7 +368,7 @@ class CheckedHistoryClients:
         extent = "cut off" if discarded_before else "whole"
         self._world.probes[f"versions {removal_reason or extent}"] += 1
 
-    async def check_deleted_list(self, server: SimServer, selector: KeySelector) -> None:
+    async def check_deleted_keys(self, server: SimServer, selector: KeySelector) -> None:
         """List the deleted keys, and check the response. If it claims to be complete, check for omissions."""
         requested_at_ms = self._world.now_ms
         pages = await self._fetch_all_pages(server, "GET /v1/history/deleted", selector.query_params)
@@ -383,7 +383,7 @@ class CheckedHistoryClients:
         if listed:
             self._world.probes["deleted keys listed"] += 1
 
-    async def check_watch(self, server: SimServer, key: bytes, first_version: ModelVersion) -> None:
+    async def check_watch(self, server: SimServer, key: bytes, first_version: KeyVersionRecord) -> None:
         """Watch a key briefly, starting at ``first_version``, and check the events."""
         requested_at_ms = self._world.now_ms
         query = _build_query({"key": key, "from": first_version.revision, "prev": "true"})

@@ -48,7 +48,7 @@ class ObservedWatchEvent(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class ModelVersion:
+class KeyVersionRecord:
     """A version of a key. ``value`` is None for a deletion, and before the key's first change."""
 
     revision: int = 0
@@ -68,7 +68,7 @@ class ModelVersion:
     # Orders versions across clusters, whose revision numbers aren't comparable.
     global_order: int = 0
     # The version that replaced this one, if any.
-    successor: ModelVersion | None = None
+    successor: KeyVersionRecord | None = None
 
     # When a purge of the version was acknowledged, or ``inf`` if it wasn't purged.
     purged_at_ms: float = inf
@@ -93,7 +93,7 @@ class QueriedPointInTime:
     # The point as it is written in a request: a revision, a timestamp, or a token from an earlier response.
     text: str
     # Returns whether a version may have been the current one at this point in time.
-    may_be_current: Callable[[ModelVersion], bool]
+    may_be_current: Callable[[KeyVersionRecord], bool]
 
     # The earliest virtual time that ``text`` may refer to.
     at_ms: float
@@ -113,9 +113,9 @@ class PendingRollback:
     It resets keys to their values at ``target``, unless they have changed since the user previewed it.
     """
 
-    covers: Callable[[bytes], bool]
+    includes_key: Callable[[bytes], bool]
     target: QueriedPointInTime
-    unchanged_since: QueriedPointInTime
+    preview_point: QueriedPointInTime
     requested_at_ms: float
 
 
@@ -131,7 +131,7 @@ class HistoryModel:
 
         # The versions of each key, oldest first. Index 0 is a placeholder for the time before the first
         # write.
-        self.versions_by_key: dict[bytes, list[ModelVersion]] = {}
+        self.versions_by_key: dict[bytes, list[KeyVersionRecord]] = {}
         self.pending_rollbacks: list[PendingRollback] = []
 
         # The ``global_order`` and the (cluster id, revision) of the latest recorded version.
@@ -140,7 +140,7 @@ class HistoryModel:
 
     # -- recording -------------------------------------------------------------------------------------------
 
-    def record_version(self, key: bytes, cluster_id: str, version: ModelVersion) -> None:
+    def record_version(self, key: bytes, cluster_id: str, version: KeyVersionRecord) -> None:
         """Record that a cluster has changed a key.
 
         A change without a user comes from a restore, from the end of a lease, or from a rollback. Unless the
@@ -164,10 +164,10 @@ class HistoryModel:
             if version.replaced_at_ms < requested_at_ms and version.value is not None:
                 version.purged_at_ms = min(version.purged_at_ms, self._world.now_ms)
 
-    def get_or_create_versions(self, key: bytes) -> list[ModelVersion]:
+    def get_or_create_versions(self, key: bytes) -> list[KeyVersionRecord]:
         """Return the versions of ``key``, oldest first. For a new key, create the placeholder."""
         if key not in self.versions_by_key:
-            self.versions_by_key[key] = [ModelVersion()]
+            self.versions_by_key[key] = [KeyVersionRecord()]
         return self.versions_by_key[key]
 
     # -- points in time --------------------------------------------------------------------------------------
@@ -177,15 +177,15 @@ class HistoryModel:
     ) -> QueriedPointInTime:
         """Return the point in time for "now", which is any instant between the request and its response."""
 
-        def may_be_current(version: ModelVersion) -> bool:
+        def may_be_current(version: KeyVersionRecord) -> bool:
             return version.applied_at_ms <= responded_at_ms and version.replaced_at_ms >= requested_at_ms
 
         return QueriedPointInTime(text, may_be_current, at_ms=requested_at_ms)
 
-    def make_point_at_revision(self, version: ModelVersion) -> QueriedPointInTime:
+    def make_point_at_revision(self, version: KeyVersionRecord) -> QueriedPointInTime:
         """Return the point in time that the revision of ``version`` identifies."""
 
-        def was_current(candidate: ModelVersion) -> bool:
+        def was_current(candidate: KeyVersionRecord) -> bool:
             was_written = candidate.global_order <= version.global_order
             was_replaced = (
                 candidate.successor is not None and candidate.successor.global_order <= version.global_order
@@ -194,7 +194,7 @@ class HistoryModel:
 
         return QueriedPointInTime(str(version.revision), was_current, version.applied_at_ms)
 
-    def make_point_between(
+    def make_point_in_time_range(
         self, text: str, earliest_at_ms: float, latest_at_ms: float, responded_at_ms: float = inf
     ) -> QueriedPointInTime:
         """Return the point in time for a wall-clock time or an age, which lies within the given bounds.
@@ -203,7 +203,7 @@ class HistoryModel:
         applied.
         """
 
-        def may_be_current(version: ModelVersion) -> bool:
+        def may_be_current(version: KeyVersionRecord) -> bool:
             return (
                 version.proposed_at_ms <= latest_at_ms
                 and version.applied_at_ms <= responded_at_ms
@@ -212,7 +212,7 @@ class HistoryModel:
 
         return QueriedPointInTime(text, may_be_current, earliest_at_ms)
 
-    def _find_possible_versions(self, point: QueriedPointInTime, key: bytes) -> list[ModelVersion]:
+    def _find_possible_versions(self, point: QueriedPointInTime, key: bytes) -> list[KeyVersionRecord]:
         """Return the versions that may have been current at ``point`` and agree with the responses so far."""
         candidates = [
             version for version in self.get_or_create_versions(key) if point.may_be_current(version)
@@ -250,7 +250,9 @@ class HistoryModel:
             )
         _check_not_purged(member, key, possible, requested_at_ms)
 
-    def check_unchanged(self, member: str, points: Sequence[QueriedPointInTime], key: bytes) -> None:
+    def check_key_omitted_from_diff(
+        self, member: str, points: Sequence[QueriedPointInTime], key: bytes
+    ) -> None:
         """Check that ``key``, which a diff omits, may have had the same value at both ``points``."""
         before, after = (self._find_possible_versions(point, key) for point in points)
         if _distinct_values(before).isdisjoint(_distinct_values(after)):
@@ -265,7 +267,7 @@ class HistoryModel:
         self,
         member: str,
         key: bytes,
-        listed: Sequence[ModelVersion],
+        listed: Sequence[KeyVersionRecord],
         requested_at_ms: float,
         *,
         complete_after_ms: float,
@@ -275,12 +277,14 @@ class HistoryModel:
         The response claims that no version proposed after ``complete_after_ms`` is missing.
         """
         versions = self.get_or_create_versions(key)
-        matched = [self._match_listed_version(member, key, reported, requested_at_ms) for reported in listed]
+        matched = [
+            self._find_and_check_listed_version(member, key, reported, requested_at_ms) for reported in listed
+        ]
         if any(version.is_restored for version in versions):
             # After a restore, the key's versions no longer form a single sequence.
             return
         starts_with_current = _starts_with_current_version(matched, versions, requested_at_ms)
-        is_valid_sequence = all(_may_be_listed_adjacently(old, new) for new, old in pairwise(matched))
+        is_valid_sequence = all(_is_valid_predecessor(old, new) for new, old in pairwise(matched))
         required_versions = [
             version
             for version in versions
@@ -294,9 +298,9 @@ class HistoryModel:
                 f"history: {member} lists {listed_revisions} for {key!r}, of {all_revisions}"
             )
 
-    def _match_listed_version(
-        self, member: str, key: bytes, reported: ModelVersion, requested_at_ms: float
-    ) -> ModelVersion:
+    def _find_and_check_listed_version(
+        self, member: str, key: bytes, reported: KeyVersionRecord, requested_at_ms: float
+    ) -> KeyVersionRecord:
         """Check one ``reported`` version, and return the model's version with the same revision and value.
 
         The first reported timestamp of each version is recorded, and later responses must agree with it.
@@ -329,7 +333,7 @@ class HistoryModel:
         self,
         member: str,
         key: bytes,
-        first_version: ModelVersion,
+        first_version: KeyVersionRecord,
         events: Sequence[ObservedWatchEvent],
         requested_at_ms: float,
     ) -> None:
@@ -387,7 +391,7 @@ class HistoryModel:
 
     # -- checks of rollbacks ---------------------------------------------------------------------------------
 
-    def _check_rollback_write(self, key: bytes, previous: ModelVersion, new: ModelVersion) -> None:
+    def _check_rollback_write(self, key: bytes, previous: KeyVersionRecord, new: KeyVersionRecord) -> None:
         """Check that a pending rollback explains the change from ``previous`` to ``new``.
 
         A rollback may write only the value that the key had at its target, and may replace only the value
@@ -399,9 +403,13 @@ class HistoryModel:
                 for version in self._find_possible_versions(rollback.target, key)
                 if version.purged_at_ms >= rollback.requested_at_ms
             ]
-            previewed_versions = self._find_possible_versions(rollback.unchanged_since, key)
+            previewed_versions = self._find_possible_versions(rollback.preview_point, key)
             is_unchanged = previous.value in _distinct_values(previewed_versions)
-            if rollback.covers(key) and new.value in _distinct_values(unpurged_targets) and is_unchanged:
+            if (
+                rollback.includes_key(key)
+                and new.value in _distinct_values(unpurged_targets)
+                and is_unchanged
+            ):
                 return
         raise InvariantViolation(
             f"history: a rollback wrongly changes {key!r} from {previous.revision_and_value} to "
@@ -417,11 +425,9 @@ class HistoryModel:
         """
         self.pending_rollbacks.remove(rollback)
         for key, versions in self.versions_by_key.items():
-            if rollback.covers(key) and key not in skipped:
+            if rollback.includes_key(key) and key not in skipped:
                 since_preview = [
-                    version
-                    for version in versions
-                    if version.replaced_at_ms >= rollback.unchanged_since.at_ms
+                    version for version in versions if version.replaced_at_ms >= rollback.preview_point.at_ms
                 ]
                 targets = self._find_possible_versions(rollback.target, key)
                 if _distinct_values(targets).isdisjoint(_distinct_values(since_preview)):
@@ -433,7 +439,7 @@ class HistoryModel:
 
 
 def _starts_with_current_version(
-    listed: Sequence[ModelVersion], all_versions: Sequence[ModelVersion], requested_at_ms: float
+    listed: Sequence[KeyVersionRecord], all_versions: Sequence[KeyVersionRecord], requested_at_ms: float
 ) -> bool:
     """Return whether ``listed`` starts with a state that the key had at some time during the request."""
     current_since_request = [version for version in all_versions if version.replaced_at_ms >= requested_at_ms]
@@ -443,7 +449,7 @@ def _starts_with_current_version(
     return any(version.value is None for version in current_since_request)
 
 
-def _may_be_listed_adjacently(old: ModelVersion, new: ModelVersion) -> bool:
+def _is_valid_predecessor(old: KeyVersionRecord, new: KeyVersionRecord) -> bool:
     """Return whether ``new`` directly replaced ``old``, or ``old`` is any earlier deletion.
 
     A member links each change to the previous one by the value that it replaced. All deletions look alike in
@@ -453,12 +459,12 @@ def _may_be_listed_adjacently(old: ModelVersion, new: ModelVersion) -> bool:
     return old.successor is new or is_earlier_deletion
 
 
-def _distinct_values(versions: Iterable[ModelVersion]) -> set[bytes | None]:
+def _distinct_values(versions: Iterable[KeyVersionRecord]) -> set[bytes | None]:
     return {version.value for version in versions}
 
 
 def _check_not_purged(
-    member: str, key: bytes, versions: Sequence[ModelVersion], requested_at_ms: float
+    member: str, key: bytes, versions: Sequence[KeyVersionRecord], requested_at_ms: float
 ) -> None:
     """Fail if all ``versions`` that a response may refer to were purged before the request was sent."""
     if all(version.purged_at_ms < requested_at_ms for version in versions):

@@ -14,9 +14,9 @@ from math import inf
 
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME, ShardAdmin
 from raftkv.errors import RaftkvError
-from raftkv.sim.history.clients import CheckedHistoryClients
-from raftkv.sim.history.groups import HistoryClusterRegistry
-from raftkv.sim.history.workload import SETTING_KEYS, HistoryWorkload
+from raftkv.sim.history.clients import HistoryCheckingClient
+from raftkv.sim.history.groups import HistoryGroupRegistry
+from raftkv.sim.history.workload import LONG_LIVED_KEYS, HistoryWorkload
 from raftkv.state_machine.commands.operations import Delete, Put, Txn
 from raftkv.state_machine.store.ring import shard_of_key
 
@@ -30,7 +30,7 @@ class OperatorWorkload:
     """Runs the planned operations sequentially, and finishes them even after the faults have ended."""
 
     def __init__(
-        self, clusters: HistoryClusterRegistry, clients: CheckedHistoryClients, workload: HistoryWorkload
+        self, clusters: HistoryGroupRegistry, clients: HistoryCheckingClient, workload: HistoryWorkload
     ) -> None:
         self._clusters = clusters
         self._clients = clients
@@ -49,9 +49,13 @@ class OperatorWorkload:
         if plan.replaces_member:
             steps.append(self.replace_member)
         if plan.adds_second_group:
-            steps += [self.add_second_group, self.move_some_shards_to_second_group]
+            steps += [self.add_second_group, self.move_random_shards_to_second_group]
         if plan.removes_second_group:
-            steps += [self.remove_second_group, self.add_second_group, self.move_some_shards_to_second_group]
+            steps += [
+                self.remove_second_group,
+                self.add_second_group,
+                self.move_random_shards_to_second_group,
+            ]
         if plan.restores_group:
             # A restored group has no spare server, so a member is replaced before the restore.
             earliest_position = 1 if plan.replaces_member else 0
@@ -84,13 +88,13 @@ class OperatorWorkload:
         """Add the second group, after giving it a history of its own for keys that the store also has."""
         group = self._live_groups[SECOND_GROUP]
         workload = self._workload
-        for key in SETTING_KEYS:
+        for key in LONG_LIVED_KEYS:
             workload.submit_write_to_group(group, Put(key, workload.next_unique_value()))
             await asyncio.sleep(_WRITE_INTERVAL_S)
         # Repeat until both groups know of the join, which requires the new group to have no keys.
         while not (group.is_in_sharded_store and self._is_in_shard_table(SECOND_GROUP)):
-            if any(group.reference_machine.store.get_row(key) for key in SETTING_KEYS):
-                deletes = [Delete(key) for key in SETTING_KEYS]
+            if any(group.reference_machine.store.get_row(key) for key in LONG_LIVED_KEYS):
+                deletes = [Delete(key) for key in LONG_LIVED_KEYS]
                 workload.submit_write_to_group(group, Txn(compares=[], then=deletes, otherwise=[]))
             else:
                 self._live_groups[HOME_GROUP_NAME].send_admin_request(
@@ -99,8 +103,8 @@ class OperatorWorkload:
             await asyncio.sleep(_RETRY_DELAY_S)
         self._world.probes["cluster with a past joined"] += 1
 
-    async def move_some_shards_to_second_group(self) -> None:
-        for key in self._random.sample(SETTING_KEYS, 3):
+    async def move_random_shards_to_second_group(self) -> None:
+        for key in self._random.sample(LONG_LIVED_KEYS, 3):
             await self.move_shard_to_second_group(shard_of_key(key))
 
     async def move_shard_to_second_group(self, shard: int) -> None:
@@ -131,7 +135,7 @@ class OperatorWorkload:
         old_group = self._live_groups[name]
         backup = old_group.take_backup()
         await self._sleep_randomly(max_fraction=0.15)
-        self._world.record_story_event("", f"{name} is restored")
+        self._world.record_timeline_event("", f"{name} is restored")
         clusters.destroy_group(old_group)
         new_group = self._live_groups[name] = clusters.add_group(name, backup)
         new_group.start()
@@ -147,7 +151,7 @@ class OperatorWorkload:
                 "confirm",
                 lambda admin, deadline: admin.confirm_restore(deadline, replace=True, addresses=urls),
             )
-        while not all(server.is_open_to_clients for server in new_group.servers.values()):  # noqa: ASYNC110
+        while not all(server.is_listening for server in new_group.servers.values()):  # noqa: ASYNC110
             await asyncio.sleep(_RETRY_DELAY_S)
         self.history_discarded_at_ms = self._world.now_ms
         self._world.probes["group with history restored"] += 1
@@ -162,8 +166,8 @@ class OperatorWorkload:
         # Without ``force``, a member is replaced only if another member has the capacity for its history.
         force = spare_archive_bytes < voter_archive_bytes[voters.index(replaced)]
         change = {"id": spare.name, "address": f"{spare.name}:1", "replaces": replaced.name, "force": force}
-        while replaced.name in group.safety_checker.membership.members:
-            if spare.name not in group.safety_checker.membership.members:
+        while replaced.name in group.safety_checker.committed_membership.members:
+            if spare.name not in group.safety_checker.committed_membership.members:
                 with suppress(RaftkvError):
                     await self._clients.send_request(
                         self._random.choice(voters), "POST /v1/cluster/members", query={}, body=change

@@ -15,7 +15,7 @@ LARGE_ARCHIVE_BYTES = 1 << 30
 # An archive of this size evicts history only if its disk is low on space, and then retains almost nothing.
 MEDIUM_ARCHIVE_BYTES = 4 << 20
 # An archive of this size fits the history of small settings, but not the history of jobs.
-SETTINGS_ARCHIVE_BYTES = 192 << 10
+SMALL_ARCHIVE_BYTES = 192 << 10
 
 # Faults that damage a node's history, or leave gaps in it. See ``inject_<name>`` in ``history_faults.py``.
 HISTORY_FAULTS = ("jump_clock", "flip_archive_bits", "lose_archive", "miss_changes")
@@ -65,7 +65,7 @@ class HistoryPlan:
     has_small_disks: bool = False
 
 
-class _SizeProfile(NamedTuple):
+class _ArchiveSizeProfile(NamedTuple):
     """Archive sizes, and the workload that goes with them. The fields are those of ``HistoryPlan``."""
 
     archive_limits_bytes: tuple[int, ...]
@@ -83,12 +83,12 @@ def draw_plan(random: Random) -> HistoryPlan:
         return random.random() < probability
 
     duration_ms = random.uniform(10_000, 30_000)
-    evicts_nothing = _SizeProfile((LARGE_ARCHIVE_BYTES,), value_bytes=20, has_jobs=False)
-    evicts_jobs = _SizeProfile(
-        (SETTINGS_ARCHIVE_BYTES, SETTINGS_ARCHIVE_BYTES, LARGE_ARCHIVE_BYTES), value_bytes=20, has_jobs=True
+    evicts_nothing = _ArchiveSizeProfile((LARGE_ARCHIVE_BYTES,), value_bytes=20, has_jobs=False)
+    evicts_jobs = _ArchiveSizeProfile(
+        (SMALL_ARCHIVE_BYTES, SMALL_ARCHIVE_BYTES, LARGE_ARCHIVE_BYTES), value_bytes=20, has_jobs=True
     )
     # Some archives are disabled, or too small even for the settings.
-    evicts_settings = _SizeProfile(
+    evicts_settings = _ArchiveSizeProfile(
         (0, 64 << 10, 96 << 10, LARGE_ARCHIVE_BYTES, LARGE_ARCHIVE_BYTES),
         value_bytes=1_500,
         has_jobs=chance(0.3),

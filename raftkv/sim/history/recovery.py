@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Iterator
 
 from raftkv.consensus.types import InvariantViolation
-from raftkv.sim.history.groups import HistoryClusterRegistry, HistorySimGroup
-from raftkv.sim.history.workload import SETTINGS, HistoryWorkload
+from raftkv.sim.history.groups import HistoryGroupRegistry, HistorySimGroup
+from raftkv.sim.history.workload import LONG_LIVED_SELECTOR, HistoryWorkload
 from raftkv.sim.node.archive import ArchiveContentsSummary
 from raftkv.sim.node.health import find_health_problems
 from raftkv.sim.node.server import SimServer
@@ -31,11 +31,11 @@ _MAX_FILL_RATIO = 0.8
 _ChangeId = tuple[int, bytes]
 
 
-async def check_recovery(clusters: HistoryClusterRegistry, workload: HistoryWorkload) -> None:
+async def check_recovery(clusters: HistoryGroupRegistry, workload: HistoryWorkload) -> None:
     """Wait until all groups have recovered. Raises ``LivenessViolation`` or ``InvariantViolation``."""
     for group in clusters.live_groups.values():
         assert isinstance(group, HistorySimGroup)
-        members = [server for server in clusters.member_servers() if server in group.servers.values()]
+        members = [server for server in clusters.list_member_servers() if server in group.servers.values()]
         # The simulation's clock starts at 0, so no change can get older than this.
         max_change_age_ms = clusters.world.now_ms + _RECOVERY_TIMEOUT_S * 1000
         changes_may_expire = clusters.plan.archive_retention_ms < max_change_age_ms
@@ -43,7 +43,7 @@ async def check_recovery(clusters: HistoryClusterRegistry, workload: HistoryWork
             group, members, workload.possibly_purged_keys, changes_may_expire=changes_may_expire
         )
         for second in range(1, _RECOVERY_TIMEOUT_S + 1):
-            first_problem = checker.scrub_and_find_problems()
+            first_problem = checker.run_checks()
             if first_problem is None:
                 break
             if second == _RECOVERY_TIMEOUT_S:
@@ -73,7 +73,7 @@ class _RecoveryChecker:
         self._servers_to_scrub = [server for server in members if server.archive.was_corrupted]
         self._archive_summaries: dict[SimServer, ArchiveContentsSummary] = {}
 
-    def scrub_and_find_problems(self) -> str | None:
+    def run_checks(self) -> str | None:
         """Check all members once, and return the first problem, if any."""
         self._archive_summaries.clear()
         for server in self._members:
@@ -83,7 +83,7 @@ class _RecoveryChecker:
 
     def _scrub_and_summarize_archive(self, server: SimServer) -> str | None:
         """Add ``server`` to ``_archive_summaries``, or return the reason why it isn't ready for that."""
-        if server.node is None or server.name not in self._group.safety_checker.membership.voters:
+        if server.node is None or server.name not in self._group.safety_checker.committed_membership.voters:
             return f"{server.name} isn't a running voter"
         if (archive := server.node.database.archive) is None:
             return None
@@ -104,12 +104,12 @@ class _RecoveryChecker:
         for server in self._members:
             summary = self._archive_summaries.get(server)
             is_too_small = summary is not None and self._is_archive_too_small(server, summary)
-            yield from self._describe_health_problems(server, is_archive_too_small=is_too_small)
+            yield from self._iter_health_problems(server, is_archive_too_small=is_too_small)
             if _has_history_lost_warning(server):
                 self._group.world.probes["history lost on all members"] += 1
             if summary is not None and not is_too_small and not self._changes_may_expire:
-                yield from self._describe_unfetched_changes(server)
-                yield from self._describe_unreported_loss(server)
+                yield from self._iter_backfill_problems(server)
+                yield from self._iter_unreported_losses(server)
 
     @property
     def _history_base_revision(self) -> int:
@@ -118,7 +118,7 @@ class _RecoveryChecker:
 
     def _find_missing_changes(self, summary: ArchiveContentsSummary) -> set[_ChangeId]:
         """Return every change that an archive lacks, including the changes of purged keys."""
-        all_changes = self._group.bytes_by_change.keys()
+        all_changes = self._group.change_bytes_by_revision_and_key.keys()
         return {
             (revision, key)
             for revision, key in all_changes - summary.changes
@@ -133,7 +133,7 @@ class _RecoveryChecker:
         plan = self._group.plan
         limit_bytes = plan.archive_limits_bytes[plan.server_names.index(server.name)]
         missing_bytes = sum(
-            self._group.bytes_by_change[change] + _CHANGE_OVERHEAD_BYTES
+            self._group.change_bytes_by_revision_and_key[change] + _CHANGE_OVERHEAD_BYTES
             for change in self._find_missing_changes(summary)
         )
         required_bytes = summary.size_bytes + missing_bytes / _MIN_PAGE_UTILIZATION
@@ -142,22 +142,22 @@ class _RecoveryChecker:
     def _exclude_purged(self, changes: set[_ChangeId]) -> set[_ChangeId]:
         return {(revision, key) for revision, key in changes if key not in self._possibly_purged_keys}
 
-    def _describe_unfetched_changes(self, server: SimServer) -> Iterator[str]:
+    def _iter_backfill_problems(self, server: SimServer) -> Iterator[str]:
         """Yield a problem for each peer that has changes that ``server`` lacks."""
         for peer, peer_summary in self._archive_summaries.items():
             fetchable = self._find_missing_changes(self._archive_summaries[server]) & peer_summary.changes
             if missing := self._exclude_purged(fetchable):
                 yield f"{server.name} lacks {len(missing)} changes that {peer.name} has: {max(missing)}"
 
-    def _describe_unreported_loss(self, server: SimServer) -> Iterator[str]:
+    def _iter_unreported_losses(self, server: SimServer) -> Iterator[str]:
         """Yield a problem if all members lack a change, but ``server`` doesn't warn about it."""
         missing_per_member = map(self._find_missing_changes, self._archive_summaries.values())
         lost = self._exclude_purged(set.intersection(*missing_per_member))
         # Only long-lived keys count. The other keys' history is expected to be evicted.
-        if any(SETTINGS.covers(key) for _, key in lost) and not _has_history_lost_warning(server):
+        if any(LONG_LIVED_SELECTOR.covers(key) for _, key in lost) and not _has_history_lost_warning(server):
             yield f"{server.name} doesn't say that history is lost"
 
-    def _describe_health_problems(self, server: SimServer, *, is_archive_too_small: bool) -> Iterator[str]:
+    def _iter_health_problems(self, server: SimServer, *, is_archive_too_small: bool) -> Iterator[str]:
         """Yield the server's health problems, except for warnings about history that really is missing."""
         allowed_warnings = []
         complete_servers = [

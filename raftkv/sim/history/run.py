@@ -19,13 +19,13 @@ from typing import Any
 from raftkv.consensus.types import InvariantViolation
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
 from raftkv.errors import RaftkvError
-from raftkv.sim.history.clients import CheckedHistoryClients, KeySelector, WallClockReading
-from raftkv.sim.history.groups import HistoryClusterRegistry
+from raftkv.sim.history.clients import HistoryCheckingClient, KeySelector, WallClockReading
+from raftkv.sim.history.groups import HistoryGroupRegistry
 from raftkv.sim.history.model import QueriedPointInTime
 from raftkv.sim.history.operators import SECOND_GROUP, OperatorWorkload
-from raftkv.sim.history.plan import SETTINGS_ARCHIVE_BYTES, HistoryPlan, draw_plan, maybe_add_transient_faults
+from raftkv.sim.history.plan import SMALL_ARCHIVE_BYTES, HistoryPlan, draw_plan, maybe_add_transient_faults
 from raftkv.sim.history.recovery import check_recovery
-from raftkv.sim.history.workload import SETTING_KEYS, SETTINGS, HistoryWorkload
+from raftkv.sim.history.workload import LONG_LIVED_KEYS, LONG_LIVED_SELECTOR, HistoryWorkload
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.run import LivenessViolation
 from raftkv.sim.world.sockets import SocketFaultRates
@@ -47,14 +47,14 @@ _SAMPLE_SIZE = 2
 # Because clocks differ, members needn't serve points in time this soon after the start of the history.
 _CLOCK_MARGIN_MS = 2_000.0
 
-# The timeout of ``CheckedHistoryClients.send_request``.
+# The timeout of ``HistoryCheckingClient.send_request``.
 _MAX_REQUEST_DURATION_MS = 2_000
 
 
 class HistorySimulation:
     """A simulated store with history. Scripted scenarios pass a ``plan`` and override ``run_scenario``."""
 
-    clusters_class = HistoryClusterRegistry
+    clusters_class = HistoryGroupRegistry
 
     def __init__(
         self,
@@ -76,7 +76,7 @@ class HistorySimulation:
         group_names = [HOME_GROUP_NAME, SECOND_GROUP] if self.plan.adds_second_group else [HOME_GROUP_NAME]
         for name in group_names:
             clusters.live_groups[name] = clusters.add_group(name)
-        self.clients = CheckedHistoryClients(clusters)
+        self.clients = HistoryCheckingClient(clusters)
         self.workload = HistoryWorkload(clusters, self.clients)
         self.operators = OperatorWorkload(clusters, self.clients, self.workload)
 
@@ -97,29 +97,29 @@ class HistorySimulation:
     async def run_scenario(self) -> None:
         self.clusters.sockets.faults = _SOCKET_FAULTS
         user_tasks = [
-            self.clusters.start_client_task(user_loop) for user_loop in self.workload.create_user_loops()
+            self.clusters.start_client_task(user_loop) for user_loop in self.workload.create_request_loops()
         ]
         operator_task = self.clusters.start_client_task(self.operators.run())
         await asyncio.sleep(self.plan.duration_ms / 1000)
         # The operator needs healthy groups to finish, and may still start new ones.
         while not operator_task.done():
-            self._heal_clusters()
+            self._heal_groups()
             await asyncio.sleep(_RETRY_DELAY_S)
         for task in user_tasks:
             task.cancel()
-        self._heal_clusters()
+        self._heal_groups()
 
         # Give pending requests time to finish, and members time to catch up.
         await asyncio.sleep(3.0)
         await self.run_final_checks()
 
-    def _heal_clusters(self) -> None:
+    def _heal_groups(self) -> None:
         """End all faults, and heal the members, as well as a spare server that may still have to join."""
         self.clusters.sockets.faults = None
         for group in self.clusters.running_groups:
             group.end_faults()
             group.network.heal_all()
-            members = group.safety_checker.membership.members
+            members = group.safety_checker.committed_membership.members
             server_names = group.plan.server_names
             spare_name = server_names[-1]
             # Once the first server is no longer a member, the planned replacement is certainly over.
@@ -137,7 +137,7 @@ class HistorySimulation:
         await check_recovery(self.clusters, self.workload)
         await self._check_members_serve_history()
         await self._check_rollback_works()
-        for server in self.clusters.member_servers():
+        for server in self.clusters.list_member_servers():
             if not server.archive.was_corrupted:
                 self.model.check_purged_values_erased(server.name, server.archive.close_and_read())
 
@@ -147,14 +147,14 @@ class HistorySimulation:
         retained_since_ms = self._compute_retained_since_ms()
         has_clock_jumps = bool(self.clusters.clock_jumps)
         is_single_group = len(self.groups) == 1
-        for server in self.clusters.member_servers():
+        for server in self.clusters.list_member_servers():
             for since in self._sample_points_in_time():
                 check_diff = partial(self._require_complete_diff, server, since)
                 is_retained = since.at_ms > retained_since_ms
                 is_clock_independent = is_single_group and since in workload.clock_independent_points
                 may_be_affected_by_clock_jump = has_clock_jumps and not is_clock_independent
                 if is_retained and not may_be_affected_by_clock_jump:
-                    await self._require_success_with_retries(server, check_diff)
+                    await self._assert_eventually_succeeds(server, check_diff)
                     self.world.probes["member knows the past"] += 1
                 else:
                     # The member may lack this history, but the client still checks any response.
@@ -169,7 +169,7 @@ class HistorySimulation:
         return [
             point
             for points in (workload.clock_independent_points, workload.pinned_points, workload.clock_readings)
-            for point in _draw_small_sample(self.world.random, points)
+            for point in _sample_points(self.world.random, points)
         ]
 
     def _compute_retained_since_ms(self) -> float:
@@ -177,7 +177,7 @@ class HistorySimulation:
 
         Return ``inf`` if no history is guaranteed to be retained.
         """
-        has_small_archive = min(self.plan.archive_limits_bytes) < SETTINGS_ARCHIVE_BYTES
+        has_small_archive = min(self.plan.archive_limits_bytes) < SMALL_ARCHIVE_BYTES
         may_have_expired = self.plan.archive_retention_ms < self.world.now_ms
         if has_small_archive or may_have_expired or self._may_have_lost_history_to_faults():
             return inf
@@ -199,11 +199,11 @@ class HistorySimulation:
         self, server: SimServer, since: QueriedPointInTime | WallClockReading
     ) -> None:
         """Diff the long-lived keys up to now. Raise ``RaftkvError`` if an unpurged key lacks history."""
-        diff = await self.clients.fetch_and_check_diff(server, SETTINGS, since)
+        diff = await self.clients.fetch_and_check_diff(server, LONG_LIVED_SELECTOR, since)
         if missing_keys := set(diff.keys_without_history) - self.workload.possibly_purged_keys:
             raise RaftkvError(f"it lacks the history of {sorted(missing_keys)} at {diff.since.text}")
 
-    async def _require_success_with_retries(
+    async def _assert_eventually_succeeds(
         self, server: SimServer, request: Callable[[], Awaitable[None]]
     ) -> None:
         for remaining_attempts in reversed(range(_FINAL_CHECK_ATTEMPTS)):
@@ -220,9 +220,9 @@ class HistorySimulation:
 
     async def _check_rollback_works(self) -> None:
         """Check that a new change can be rolled back after any faults, unless an archive is off or tiny."""
-        members = self.clusters.member_servers()
-        key = SETTING_KEYS[-1]
-        if min(self.plan.archive_limits_bytes) < SETTINGS_ARCHIVE_BYTES:
+        members = self.clusters.list_member_servers()
+        key = LONG_LIVED_KEYS[-1]
+        if min(self.plan.archive_limits_bytes) < SMALL_ARCHIVE_BYTES:
             return
         diff_server = self.world.random.choice(members)
         rollback_server = self.world.random.choice(members)
@@ -245,8 +245,8 @@ class HistorySimulation:
             if skipped_keys:
                 raise RaftkvError(f"the rollback skipped {key!r}")
 
-        await self._require_success_with_retries(rollback_server, write_and_roll_back)
+        await self._assert_eventually_succeeds(rollback_server, write_and_roll_back)
 
 
-def _draw_small_sample(random: Random, items: list[Any]) -> list[Any]:
+def _sample_points(random: Random, items: list[Any]) -> list[Any]:
     return random.sample(items, min(len(items), _SAMPLE_SIZE))

@@ -12,22 +12,22 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from raftkv.errors import RaftkvError
-from raftkv.sim.history.clients import CheckedHistoryClients, KeySelector, RelativeTime, WallClockReading
-from raftkv.sim.history.groups import HistoryClusterRegistry, HistorySimGroup
-from raftkv.sim.history.model import ModelVersion, QueriedPointInTime
+from raftkv.sim.history.clients import HistoryCheckingClient, KeySelector, RelativeTime, WallClockReading
+from raftkv.sim.history.groups import HistoryGroupRegistry, HistorySimGroup
+from raftkv.sim.history.model import KeyVersionRecord, QueriedPointInTime
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.sharding.group_clusters import SimGroup
 from raftkv.state_machine.commands.commands import RequestCommand
 from raftkv.state_machine.commands.operations import Delete, Put, Txn
 
-SETTINGS = KeySelector("prefix", b"app/")
+LONG_LIVED_SELECTOR = KeySelector("prefix", b"app/")
 # The tag "{pair}" puts both keys in the same shard, so that one transaction can write them.
 _PAIRED_KEYS = (b"app/{pair}/a", b"app/{pair}/b")
-SETTING_KEYS = (b"app/busy", *_PAIRED_KEYS, b"app/color", b"app/rare")
-_SETTING_WRITE_WEIGHTS = (10, 2, 2, 3, 1)
+LONG_LIVED_KEYS = (b"app/busy", *_PAIRED_KEYS, b"app/color", b"app/rare")
+_LONG_LIVED_KEY_WRITE_WEIGHTS = (10, 2, 2, 3, 1)
 _PURGEABLE_KEYS = (b"app/busy", b"app/{pair}/a")
-JOBS = KeySelector("prefix", b"queues/{mail}/", is_evictable=True)
-_SESSIONS = KeySelector("prefix", b"sessions/", is_evictable=True)
+JOBS_SELECTOR = KeySelector("prefix", b"queues/{mail}/", is_evictable=True)
+_SESSIONS_SELECTOR = KeySelector("prefix", b"sessions/", is_evictable=True)
 _SESSION_WRITE_PROBABILITY = 0.2
 _SHORT_LIVED_READ_PROBABILITY = 0.1
 _SHORT_LIVED_VALUE_BYTES = 3_000
@@ -40,8 +40,8 @@ T = TypeVar("T")
 class HistoryWorkload:
     """Generates the users' requests, and collects points in time for later requests to query."""
 
-    def __init__(self, registry: HistoryClusterRegistry, clients: CheckedHistoryClients) -> None:
-        self._clusters = registry
+    def __init__(self, registry: HistoryGroupRegistry, clients: HistoryCheckingClient) -> None:
+        self._registry = registry
         self._clients = clients
         self._world = registry.world
         self._model = registry.model
@@ -57,7 +57,7 @@ class HistoryWorkload:
         # Keys for which a purge was requested, whether or not it succeeded.
         self.possibly_purged_keys: set[bytes] = set()
 
-    def create_user_loops(self) -> list[Coroutine[Any, Any, None]]:
+    def create_request_loops(self) -> list[Coroutine[Any, Any, None]]:
         """Return one coroutine per action, which repeats that action until it is cancelled."""
         mean_delays_s: dict[Callable[[], Awaitable[None]], float] = {
             self._write_long_lived_key: 0.2,
@@ -67,22 +67,22 @@ class HistoryWorkload:
         if self._plan.has_jobs:
             mean_delays_s[self.write_short_lived_key] = 0.2
         if self._plan.has_purges:
-            mean_delays_s[self._purge_random_setting] = 5.0
+            mean_delays_s[self._purge_random_key] = 5.0
         return [self._repeat_action(action, delay_s) for action, delay_s in mean_delays_s.items()]
 
     async def _repeat_action(self, action: Callable[[], Awaitable[None]], mean_delay_s: float) -> None:
         while True:
             await asyncio.sleep(self._random.expovariate(1 / mean_delay_s))
-            if self._clusters.member_servers():
+            if self._registry.list_member_servers():
                 with suppress(RaftkvError):
                     await action()
 
     def _pick_member(self) -> SimServer:
         """Pick a member of the store or, while it has none, any server of the first group."""
-        servers = self._clusters.member_servers() or list(self._clusters.all_groups[0].servers.values())
+        servers = self._registry.list_member_servers() or list(self._registry.all_groups[0].servers.values())
         return self._random.choice(servers)
 
-    def _pick_kind(self, **percent_by_kind: int) -> str:
+    def _pick_weighted(self, **percent_by_kind: int) -> str:
         """Return the name of one keyword argument. Its value is its probability in percent."""
         [kind] = self._random.choices(list(percent_by_kind), list(percent_by_kind.values()))
         return kind
@@ -99,13 +99,13 @@ class HistoryWorkload:
 
         The reference model learns the outcome from the log.
         """
-        for group in self._clusters.live_groups.values():
+        for group in self._registry.live_groups.values():
             if isinstance(group, HistorySimGroup) and group.serves_key(key):
                 self.submit_write_to_group(group, command)
 
     def submit_write_to_group(self, group: SimGroup, command: RequestCommand) -> None:
         """Submit a command to a random member in the background. Do nothing if that member is unavailable."""
-        server = group.servers[self._random.choice(group.safety_checker.membership.members)]
+        server = group.servers[self._random.choice(group.safety_checker.committed_membership.members)]
         if server.node is None or not server.accepts_requests:
             return
         database = server.node.database
@@ -118,8 +118,8 @@ class HistoryWorkload:
         server.loop.spawn(execute)
 
     async def _write_long_lived_key(self) -> None:
-        [key] = self._random.choices(SETTING_KEYS, _SETTING_WRITE_WEIGHTS)
-        kind = self._pick_kind(delete=15, put_pair=35, put=50)
+        [key] = self._random.choices(LONG_LIVED_KEYS, _LONG_LIVED_KEY_WRITE_WEIGHTS)
+        kind = self._pick_weighted(delete=15, put_pair=35, put=50)
         command: RequestCommand = Put(key, self.next_unique_value(self._plan.value_bytes))
         if kind == "delete":
             command = Delete(key)
@@ -132,18 +132,20 @@ class HistoryWorkload:
         """Add a job and delete the previous one, or create a session key that expires soon."""
         self._short_lived_key_count += 1
         if self._random.random() < _SESSION_WRITE_PROBABILITY:
-            key = _SESSIONS.key_or_prefix + b"%03d" % self._short_lived_key_count
+            key = _SESSIONS_SELECTOR.key_or_prefix + b"%03d" % self._short_lived_key_count
             self.submit_write(key, Put(key, self.next_unique_value(_SHORT_LIVED_VALUE_BYTES), ttl_ms=1000))
         else:
-            new_key = JOBS.key_or_prefix + b"%03d" % self._short_lived_key_count
-            old_key = JOBS.key_or_prefix + b"%03d" % (self._short_lived_key_count - 1)
+            new_key = JOBS_SELECTOR.key_or_prefix + b"%03d" % self._short_lived_key_count
+            old_key = JOBS_SELECTOR.key_or_prefix + b"%03d" % (self._short_lived_key_count - 1)
             put = Put(new_key, self.next_unique_value(_SHORT_LIVED_VALUE_BYTES))
             self.submit_write(new_key, Txn(compares=[], then=[put, Delete(old_key)], otherwise=[]))
 
     # -- history requests ------------------------------------------------------------------------------------
 
     def _pick_key_selector(self) -> KeySelector:
-        return self._random.choice((SETTINGS, KeySelector("key", self._random.choice(SETTING_KEYS))))
+        return self._random.choice(
+            (LONG_LIVED_SELECTOR, KeySelector("key", self._random.choice(LONG_LIVED_KEYS)))
+        )
 
     def _record_clock_reading(self) -> None:
         """Record a random member's wall clock, so that the time can still be queried after a clock jump."""
@@ -157,7 +159,7 @@ class HistoryWorkload:
 
     def _pick_point_in_time(self, selector: KeySelector) -> QueriedPointInTime | WallClockReading:
         """Pick a revision of a selected key, a point from an earlier diff, or a wall-clock reading."""
-        kind = self._pick_kind(revision=25, pinned=40, clock_reading=35)
+        kind = self._pick_weighted(revision=25, pinned=40, clock_reading=35)
         self._record_clock_reading()
         reading = self._pick_favoring_recent(self.clock_readings)
         known_keys = list(filter(selector.covers, self._model.versions_by_key))
@@ -169,7 +171,7 @@ class HistoryWorkload:
             return self._pick_favoring_recent(self.pinned_points)
         return reading
 
-    def _list_written_versions(self, key: bytes) -> list[ModelVersion]:
+    def _list_written_versions(self, key: bytes) -> list[KeyVersionRecord]:
         # The model's version 0 is a placeholder for the time before the first write.
         return [
             version for version in self._model.versions_by_key.get(key, [])[1:] if not version.is_restored
@@ -179,9 +181,9 @@ class HistoryWorkload:
         return RelativeTime(age_ms=self._random.choice((200, 2_000, 8_000)))
 
     async def _read_history(self) -> None:
-        """Send a random kind of history read. ``CheckedHistoryClients`` checks the response."""
+        """Send a random kind of history read. ``HistoryCheckingClient`` checks the response."""
         clients = self._clients
-        kind = self._pick_kind(
+        kind = self._pick_weighted(
             list_deleted=5,
             watch=7,
             read_at=21,
@@ -192,20 +194,20 @@ class HistoryWorkload:
         )
         selector = self._pick_key_selector()
         if self._plan.has_jobs and self._random.random() < _SHORT_LIVED_READ_PROBABILITY:
-            selector = self._random.choice((JOBS, _SESSIONS))
+            selector = self._random.choice((JOBS_SELECTOR, _SESSIONS_SELECTOR))
         if kind == "list_deleted":
-            prefix_selector = SETTINGS if selector.kind == "key" else selector
-            await clients.check_deleted_list(self._pick_member(), prefix_selector)
+            prefix_selector = LONG_LIVED_SELECTOR if selector.kind == "key" else selector
+            await clients.check_deleted_keys(self._pick_member(), prefix_selector)
         elif kind == "watch":
-            await self._watch_random_setting()
+            await self._watch_random_key()
         elif kind == "read_at":
             await clients.check_read_at(self._pick_member(), selector, self._pick_point_in_time(selector))
         elif kind == "list_versions":
-            await clients.check_version_list(self._pick_member(), self._random.choice(SETTING_KEYS))
+            await clients.check_version_list(self._pick_member(), self._random.choice(LONG_LIVED_KEYS))
         elif kind == "compare_members":
             self._record_clock_reading()
             reading = self._pick_favoring_recent(self.clock_readings)
-            await clients.compare_member_diffs(self._clusters.member_servers(), selector, reading)
+            await clients.compare_member_diffs(self._registry.list_member_servers(), selector, reading)
         else:
             diff = await clients.fetch_and_check_diff(
                 self._pick_member(),
@@ -217,8 +219,8 @@ class HistoryWorkload:
             if diff.since not in self.pinned_points and not diff.since.is_revision:
                 self.pinned_points.append(diff.since)
 
-    async def _watch_random_setting(self) -> None:
-        key = self._random.choice(SETTING_KEYS)
+    async def _watch_random_key(self) -> None:
+        key = self._random.choice(LONG_LIVED_KEYS)
         server = self._pick_member()
         if versions := self._list_written_versions(key):
             await self._clients.check_watch(server, key, self._pick_favoring_recent(versions))
@@ -226,7 +228,7 @@ class HistoryWorkload:
     async def _roll_back(self) -> None:
         """Roll keys back. Most rollbacks are previewed with a diff, possibly on a different member."""
         selector = self._pick_key_selector()
-        kind = self._pick_kind(no_preview=30, relative_preview=30, absolute_preview=40)
+        kind = self._pick_weighted(no_preview=30, relative_preview=30, absolute_preview=40)
         if kind == "no_preview":
             await self._clients.roll_back(self._pick_member(), selector, self._pick_point_in_time(selector))
             return
@@ -238,7 +240,7 @@ class HistoryWorkload:
         await asyncio.sleep(self._random.choice((0.0, 0.5)))
         await self._clients.roll_back(self._pick_member(), selector, preview)
 
-    async def _purge_random_setting(self) -> None:
+    async def _purge_random_key(self) -> None:
         key = self._random.choice(_PURGEABLE_KEYS)
         self.possibly_purged_keys.add(key)
         await self._clients.purge(self._pick_member(), key)

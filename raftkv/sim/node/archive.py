@@ -30,7 +30,7 @@ class ArchiveContentsSummary(NamedTuple):
     after_revision: int
     # The (revision, key) of every change that isn't in a gap (a part of the history that was removed).
     changes: set[tuple[int, bytes]]
-    # The highest revision that ``ArchiveFile.trim_hot_keys`` has evicted, or 0.
+    # The highest revision that ``ArchiveFile.evict_hot_key_changes`` has evicted, or 0.
     last_trimmed_revision: int
     size_bytes: int
 
@@ -56,7 +56,7 @@ class _FaultyArchiveFile(ArchiveFile):
     def _transaction(self) -> Iterator[None]:
         with super()._transaction():
             yield
-            is_disk_full = self._storage.files.get_space_errno(_JOURNAL_BYTES) != 0
+            is_disk_full = self._storage.files.errno_if_disk_full(_JOURNAL_BYTES) != 0
             if is_disk_full:
                 raise apsw.FullError
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftkv.consensus.types import NodeId
-from raftkv.sim.checks.reference import ReferenceChecker
+from raftkv.sim.checks.reference import ReferenceModelChecker
 from raftkv.sim.checks.safety_checks import SafetyChecker
 from raftkv.sim.checks.time_checks import ClusterTimeChecker
 from raftkv.sim.world.network import SimNetwork
@@ -22,9 +22,9 @@ class ClusterContext:
     plan: SimulationPlan
     network: SimNetwork
     safety_checker: SafetyChecker
-    time_checks: ClusterTimeChecker
+    time_checker: ClusterTimeChecker
     # Compares each node's state machine with a reference that applies the same log.
-    reference: ReferenceChecker
+    reference_checker: ReferenceModelChecker
 
     # Returns the host at which a node's next process listens for clients.
     client_host: Callable[[NodeId], str]
@@ -40,7 +40,7 @@ class ClusterContext:
     on_snapshot_step: Callable[[NodeId, bool], None]
 
     # Called when a node has applied one slice (part) of a large entry, but not yet the whole entry.
-    on_slice: Callable[[NodeId], None]
+    on_entry_partly_applied: Callable[[NodeId], None]
 
     # Returns whether an injected fault explains why a node can't join. If so, it also handles the rejection.
     is_join_rejection_expected: Callable[[NodeId], bool]

@@ -13,7 +13,7 @@ from typing import Protocol
 import msgspec
 
 from raftkv.consensus.types import NodeId
-from raftkv.server.bootstrap.initial_members import BootstrapPhase
+from raftkv.server.bootstrap.initial_members import BootstrapParticipant
 from raftkv.sim.node.checked_node import CheckedNode
 from raftkv.sim.node.host import SimHost
 from raftkv.sim.node.peers import ReplyCallback, SimPeerTransport, call_peer
@@ -26,8 +26,8 @@ class DiscoveryHost(SimHost, Protocol):
 
     is_up: bool
     # Set only while the server waits for the other initial members.
-    bootstrap: BootstrapPhase | None
-    peer_network: SimPeerTransport | None
+    bootstrap: BootstrapParticipant | None
+    peer_transport: SimPeerTransport | None
     node: CheckedNode | None
 
     @property
@@ -41,7 +41,7 @@ class SimDiscovery:
         self._server = server
 
     @asynccontextmanager
-    async def serve_while_waiting(self, bootstrap: BootstrapPhase) -> AsyncIterator[None]:
+    async def serve_during_bootstrap(self, bootstrap: BootstrapParticipant) -> AsyncIterator[None]:
         """Let ``bootstrap`` handle the queries of other initial members for the duration of the block."""
         self._server.bootstrap = bootstrap
         try:
@@ -52,7 +52,7 @@ class SimDiscovery:
     async def query_initial_member(self, address: str, request: bytes) -> bytes:
         return await self._send_query(address, lambda peer: _handle_bootstrap_query(peer, request))
 
-    async def fetch_cluster(self, url: str) -> bytes:
+    async def fetch_cluster_info(self, url: str) -> bytes:
         return await self._send_query(url.removeprefix("http://"), _handle_cluster_query)
 
     async def _send_query(self, address: str, handler: Callable[[DiscoveryHost], bytes | None]) -> bytes:
@@ -82,7 +82,9 @@ def _handle_bootstrap_query(server: DiscoveryHost, request: bytes) -> bytes | No
     if server.bootstrap is not None:
         return server.bootstrap.handle_bootstrap_request(request)
     return (
-        None if server.peer_network is None else server.peer_network.callbacks.on_bootstrap_request(request)
+        None
+        if server.peer_transport is None
+        else server.peer_transport.callbacks.on_bootstrap_request(request)
     )
 
 

@@ -12,7 +12,7 @@ def find_health_problems(server: SimServer, allowed_warnings: Collection[str] = 
 
     ``allowed_warnings`` names warnings to ignore, because the caller has verified that their cause persists.
     """
-    if server.node is None or not server.is_open_to_clients:
+    if server.node is None or not server.is_listening:
         return ["it isn't serving clients"]
     service = server.node.service
     node = server.node.replica.node

@@ -60,7 +60,7 @@ class PeerNetworkHost(SimHost, Protocol):
 
     # The number of processes that the server has started, which identifies its current process.
     process_number: int
-    peer_network: SimPeerTransport | None
+    peer_transport: SimPeerTransport | None
     consensus: ConsensusNode | None
     # Whether the server's disk was replaced with an empty disk or an older copy.
     has_replaced_disk: bool
@@ -98,7 +98,7 @@ class _SnapshotTransferState:
     receiver_commit_index: int = 0
 
     # Where the receiver writes the chunks. None unless it has accepted the offer.
-    incoming: IncomingSnapshot | None = None
+    incoming_snapshot: IncomingSnapshot | None = None
 
 
 async def call_peer(
@@ -166,8 +166,8 @@ class SimPeerTransport:
     def get_rejections(self) -> Mapping[NodeId, tuple[CloseCode, str]]:
         return dict(self.registry.rejections_by_peers)
 
-    def has_connected_with_directory(self, node: NodeId, directory: str) -> bool:
-        return self.registry.has_connected_with_directory(node, directory)
+    def last_connected_with_directory_id(self, node: NodeId, directory: str) -> bool:
+        return self.registry.last_connected_with_directory_id(node, directory)
 
     def set_peers(
         self,
@@ -182,7 +182,7 @@ class SimPeerTransport:
     def _disconnect(self, node: NodeId) -> None:
         """Close the connections to and from ``node``, and notify that node."""
         local_name = self.server.name
-        remote_transport = self.server.servers[node].peer_network
+        remote_transport = self.server.servers[node].peer_transport
         if node in self._accepted_connections or (
             remote_transport is not None and local_name in remote_transport._accepted_connections
         ):
@@ -226,7 +226,7 @@ class SimPeerTransport:
         connection_id = _ConnectionId(remote.process_number, link.connection_number)
         if self._accepted_connections.get(sender) == connection_id:
             return True
-        if remote.peer_network is None or not remote.peer_network.try_handshake(self):
+        if remote.peer_transport is None or not remote.peer_transport.try_handshake(self):
             return False
         node = self.server.consensus
         is_member = node is not None and sender in node.membership.members
@@ -247,9 +247,9 @@ class SimPeerTransport:
 
         # The listener validates this node.
         dialer_hello = dialer_registry.build_hello(listener_name)
-        allowed_nodes = (dialer_name,) if listener_registry.can_admit(dialer_hello) else ()
+        allowed_nodes = (dialer_name,) if listener_registry.can_admit_peer(dialer_hello) else ()
         rejection = listener_registry.validate_hello(
-            dialer_hello, allowed_nodes, listener_registry.capture_known_states()
+            dialer_hello, allowed_nodes, listener_registry.snapshot_known_peer_states()
         )
         if rejection is not None:
             if rejection.code in NODE_REJECTION_CODES:
@@ -261,7 +261,7 @@ class SimPeerTransport:
         listener_hello = listener_registry.build_hello(dialer_name)
         allowed_nodes = (listener_name,)
         rejection = dialer_registry.validate_hello(
-            listener_hello, allowed_nodes, dialer_registry.capture_known_states()
+            listener_hello, allowed_nodes, dialer_registry.snapshot_known_peer_states()
         )
         if rejection is not None:
             return False
@@ -282,7 +282,7 @@ class SimPeerTransport:
             self._accepted_connections.pop(peer, None)
             self.registry.on_link_down(peer, LinkDirection.IN, "lost")
 
-        remote = self.server.servers[peer].peer_network
+        remote = self.server.servers[peer].peer_transport
         outgoing_id = _ConnectionId(self.server.process_number, links[local_name, peer].connection_number)
         is_outgoing_up = remote is not None and remote._accepted_connections.get(local_name) == outgoing_id
         if not is_outgoing_up:
@@ -296,11 +296,11 @@ class SimPeerTransport:
         remote = self.server.servers[peer]
 
         def on_arrival(reply: ReplyCallback) -> None:
-            if remote.peer_network is not None:
-                remote.loop.spawn(partial(remote.peer_network.handle_archive_query, request, reply))
+            if remote.peer_transport is not None:
+                remote.loop.spawn(partial(remote.peer_transport.handle_archive_query, request, reply))
 
         response: bytes = await call_peer(self.server, peer, on_arrival, ARCHIVE_TIMEOUT_S)
-        self._count_coverage("archive asked by a peer")
+        self._record_coverage("archive asked by a peer")
         return response
 
     async def handle_archive_query(self, request: bytes, reply: ReplyCallback) -> None:
@@ -350,9 +350,9 @@ class SimPeerTransport:
         delay_ms = self._context.world.random.expovariate(1 / plan.chunk_delay_ms)
 
         def on_arrival(reply: ReplyCallback) -> None:
-            if receiver.peer_network is not None:
+            if receiver.peer_transport is not None:
                 receiver.loop.post_external_callback(
-                    receiver.peer_network.receive_snapshot_message, transfer, message, reply
+                    receiver.peer_transport.receive_snapshot_message, transfer, message, reply
                 )
 
         self._maybe_inject_transfer_fault()
@@ -370,7 +370,7 @@ class SimPeerTransport:
             )
         except TimeoutError:
             if transfer.has_acknowledged_message:
-                self._count_coverage("stream cut in the middle")
+                self._record_coverage("stream cut in the middle")
             raise SnapshotTransferError(f"{peer} took nothing in time") from None
         transfer.has_acknowledged_message = True
         return response
@@ -400,7 +400,7 @@ class SimPeerTransport:
         queue = self._incoming_snapshots[transfer]
         timeout_s = RECEIVER_TIMEOUT_FACTOR * self._context.plan.snapshots.timeout_ms / 1000
         if len(self._incoming_snapshots) > 1:
-            self._count_coverage("snapshot offered during another")
+            self._record_coverage("snapshot offered during another")
         with suppress(TimeoutError):
             try:
                 expects_more = True
@@ -410,8 +410,8 @@ class SimPeerTransport:
                     expects_more = await self._handle_snapshot_message(transfer, message, reply)
             finally:
                 del self._incoming_snapshots[transfer]
-                if transfer.incoming is not None:
-                    transfer.incoming.abort()
+                if transfer.incoming_snapshot is not None:
+                    transfer.incoming_snapshot.abort()
 
     async def _handle_snapshot_message(
         self, transfer: _SnapshotTransferState, message: SnapshotMessage, reply: ReplyCallback
@@ -419,28 +419,28 @@ class SimPeerTransport:
         """Process one message and reply to it. Return whether the transfer continues."""
         try:
             if isinstance(message, SnapshotOffer):
-                transfer.incoming = self._handle_snapshot_offer(transfer)
+                transfer.incoming_snapshot = self._handle_snapshot_offer(transfer)
             else:
-                assert transfer.incoming is not None
-                await _write_chunk_or_finish(transfer.incoming, message)
+                assert transfer.incoming_snapshot is not None
+                await _write_chunk_or_finish(transfer.incoming_snapshot, message)
         except SnapshotRejected as error:
             node = self.server.consensus
             if node is not None and transfer.offer.term < node.current_term:
-                self._count_coverage("stale-term stream refused")
+                self._record_coverage("stale-term stream refused")
             self._reject_snapshot(reply, str(error))
             return False
 
-        is_offer_declined = transfer.incoming is None
+        is_offer_declined = transfer.incoming_snapshot is None
         if is_offer_declined:
             was_committed = transfer.offer.meta.index <= transfer.receiver_commit_index
-            self._count_coverage("snapshot not needed" if was_committed else "snapshot matched the log")
+            self._record_coverage("snapshot not needed" if was_committed else "snapshot matched the log")
             reply(_SNAPSHOT_NOT_NEEDED)
             return False
 
         is_last_message = message is None
         if is_last_message:
             if transfer.is_relayed:
-                self._count_coverage("installed snapshot sent on")
+                self._record_coverage("installed snapshot sent on")
             reply(_SNAPSHOT_INSTALLED)
             return False
 
@@ -454,7 +454,7 @@ class SimPeerTransport:
             transfer.receiver_commit_index = self.server.consensus.commit_index
         return self.callbacks.on_snapshot_offer(transfer.sender.name, transfer.offer)
 
-    def _count_coverage(self, situation: str) -> None:
+    def _record_coverage(self, situation: str) -> None:
         """Record that the simulation has reached ``situation`` (see ``sim/probes.py``)."""
         self._context.world.probes[situation] += 1
 

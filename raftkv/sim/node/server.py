@@ -24,7 +24,7 @@ from raftkv.database import NodeDatabase
 from raftkv.database.sharding.locator import GroupTransport
 from raftkv.errors import FatalNodeError, RaftkvError
 from raftkv.replica.replica import Replica
-from raftkv.server.bootstrap.initial_members import BootstrapPhase
+from raftkv.server.bootstrap.initial_members import BootstrapParticipant
 from raftkv.server.bootstrap.joining import join_or_bootstrap
 from raftkv.server.bootstrap.startup import StartupState, load_startup_state
 from raftkv.server.environment import FrontEnd
@@ -32,7 +32,7 @@ from raftkv.server.secrets import NodeSecrets
 from raftkv.server.service import NodeService
 from raftkv.sim.node.archive import SimArchiveStorage
 from raftkv.sim.node.bootstrap import DATA_DIRECTORY, build_node_config
-from raftkv.sim.node.checked_node import BAD_DISK_EXIT_CODES, CheckedMachine, CheckedNode
+from raftkv.sim.node.checked_node import BAD_DISK_EXIT_CODES, CheckedNode, ObservedKvMachine
 from raftkv.sim.node.context import ClusterContext
 from raftkv.sim.node.discovery import SimDiscovery
 from raftkv.sim.node.disk import SimLogWriter
@@ -70,7 +70,7 @@ class ProcessSetupHooks(Protocol):
     """Hooks with which a simulation customizes each new process. See ``Simulation`` for the methods."""
 
     node_class: type[CheckedNode]
-    draw_consensus: Callable[[], str]
+    draw_consensus_algorithm: Callable[[], str]
 
     def make_loop(
         self, name: str, clock_rate: float, get_disk_wait_s: Callable[[], float]
@@ -97,7 +97,7 @@ class SimServer:
         """Create a server that is down. ``servers`` will contain all servers of the cluster."""
         self.name = name
         self.context = context
-        self.setup_hooks = setup_hooks
+        self.simulation = setup_hooks
         self.servers = servers
         self.expected_disk = expected_disk
         self.files = SimFileSystem(context.world.random, self._on_directory_synced)
@@ -109,7 +109,7 @@ class SimServer:
         # The number of processes started so far, which identifies the current process.
         self.process_number = 0
         self.is_up = False
-        self.is_open_to_clients = False
+        self.is_listening = False
         self.is_stopping = False  # after SIGTERM
         # The virtual time at which the last pause ended.
         self.resumed_at_ms = 0.0
@@ -125,15 +125,15 @@ class SimServer:
         # Each new process replaces the following objects.
         self._main_task: asyncio.Task[None] | None = None
         self.loop = VirtualLoop(context.world)  # type: ignore[abstract]
-        self.machine = CheckedMachine(self._on_batch_applied)
+        self.machine = ObservedKvMachine(self._on_batch_applied)
         self.node: CheckedNode | None = None
         self.consensus: ConsensusNode | None = None
         self.log_writer: SimLogWriter | None = None
-        self.peer_network: SimPeerTransport | None = None
+        self.peer_transport: SimPeerTransport | None = None
         self.front_end: FrontEnd | None = None
 
         # Set only while the cluster is being bootstrapped.
-        self.bootstrap: BootstrapPhase | None = None
+        self.bootstrap: BootstrapParticipant | None = None
 
         # Whether the disk was replaced with an empty disk or an older copy.
         self.has_replaced_disk = False
@@ -161,12 +161,12 @@ class SimServer:
         self.process_number += 1
         self.is_up = True
         self.is_stopping = False
-        self.is_open_to_clients = False
+        self.is_listening = False
         # Clamping gives a third of the clocks the maximum drift, the worst case for code that relies on
         # clocks.
         drift_fraction = max(-1.0, min(world.random.uniform(-1.5, 1.5), 1.0))
         clock_rate = 1 + plan.clock_drift * drift_fraction
-        self.loop = self.setup_hooks.make_loop(self.name, clock_rate, self._estimate_total_fsync_s)
+        self.loop = self.simulation.make_loop(self.name, clock_rate, self._estimate_total_fsync_s)
         self.loop.set_exception_handler(self._on_loop_exception)
 
         # Startup writes to the disk too, so it blocks while the disk is hung.
@@ -180,7 +180,7 @@ class SimServer:
         """Run the main task of the process, like ``server/process.py``."""
         plan = self.context.plan
         host = self.context.client_host(self.name)
-        consensus_algorithm = self.setup_hooks.draw_consensus()
+        consensus_algorithm = self.simulation.draw_consensus_algorithm()
         config = build_node_config(
             plan,
             self.name,
@@ -194,7 +194,7 @@ class SimServer:
             must_rejoin = await self._run_node(config, lock)
             if not must_rejoin:
                 return
-            self.node = self.consensus = self.peer_network = None
+            self.node = self.consensus = self.peer_transport = None
 
     async def _run_node(self, config: Config, lock: FileLock) -> bool:
         """Run the node until it stops, and return whether it must rejoin its cluster."""
@@ -202,7 +202,7 @@ class SimServer:
         try:
             identity = await join_or_bootstrap(config, self.files, nullcontext(SimDiscovery(self)))
         except FatalNodeError as error:
-            self._check_join_failure_expected(error)
+            self._assert_join_failure_is_expected(error)
             raise
         # If this is the first start from this disk, the cluster has just admitted the node.
         if self.expected_disk.is_blank:
@@ -214,7 +214,7 @@ class SimServer:
             self.has_replaced_disk = self.starts_as_new_member
             self.has_detectably_replaced_disk = False
         startup = self._recover_from_disk(config, identity)
-        self.node = self.setup_hooks.node_class(
+        self.node = self.simulation.node_class(
             config,
             startup,
             SimEnvironment(self, config, lock),
@@ -228,7 +228,7 @@ class SimServer:
         await self.node.run()
         return self.node.must_rejoin
 
-    def _check_join_failure_expected(self, error: FatalNodeError) -> None:
+    def _assert_join_failure_is_expected(self, error: FatalNodeError) -> None:
         """Raise ``InvariantViolation`` unless a fault explains why the node couldn't join or bootstrap."""
         if error.exit_code in BAD_DISK_EXIT_CODES:
             self.context.world.probes["start failed on a bad disk"] += 1
@@ -241,7 +241,7 @@ class SimServer:
         """Load the startup state from the disk, and check it against the data known to be durable."""
         corrupt_files = self.files.list_corrupt_files()
         file_names = self.files.list_directory(DATA_DIRECTORY)
-        is_recoverable = self.expected_disk.is_recoverable(file_names, corrupt_files)
+        is_recoverable = self.expected_disk.can_start_without_repair(file_names, corrupt_files)
         self._reset_state_machine()
         work_limit = self.context.world.random.choice(self.context.plan.features.work_limits)
 
@@ -252,7 +252,7 @@ class SimServer:
         try:
             startup = load_startup_state(config, self.files, identity, self.machine)
 
-            # Bypass ``Config.work_limit``, which doesn't accept the smallest limits that are simulated.
+            # Bypass ``Config.effective_work_budget``, which doesn't accept the smallest limits that are simulated.
             self.machine.work_limit = work_limit
         except PowerCut:
             self.expected_disk.record_interrupted_startup(
@@ -272,8 +272,8 @@ class SimServer:
 
     def _reset_state_machine(self) -> None:
         """Replace the state machine with an empty one."""
-        self.machine = CheckedMachine(self._on_batch_applied)
-        self.setup_hooks.prepare_state_machine(self.machine)
+        self.machine = ObservedKvMachine(self._on_batch_applied)
+        self.simulation.prepare_state_machine(self.machine)
         # Large commands are applied a slice of rows at a time. Vary the slice size by server and process.
         slice_sizes = self.context.plan.features.slice_rows
         name_hash = int.from_bytes(self.name.encode())
@@ -294,7 +294,7 @@ class SimServer:
             self.files.list_directory(DATA_DIRECTORY), corrupt_files, snapshot
         )
         self.context.safety_checker.check_restart(self.name, startup, snapshot)
-        self.context.time_checks.on_node_started(self.name)
+        self.context.time_checker.on_node_started(self.name)
         self._applied_batch_count = self.context.safety_checker.batch_count_at_index[
             startup.last_applied.index
         ]
@@ -302,7 +302,7 @@ class SimServer:
             self.context.world.probes["start from a snapshot"] += 1
         elif any(name.endswith(".snap") for name in corrupt_files):
             self.context.world.probes["log used without its snapshot"] += 1
-        self.context.world.record_story_event(self.name, "starts", state="running")
+        self.context.world.record_timeline_event(self.name, "starts", state="running")
 
     def _on_main_task_done(self, task: asyncio.Task[None]) -> None:
         """Handle the exit of a process that wasn't killed."""
@@ -318,7 +318,7 @@ class SimServer:
         else:
             self.context.world.fail(error)
             return
-        self.loop.call_later_off_loop(0.0, terminate)
+        self.loop.call_later_in_simulated_thread(0.0, terminate)
 
     def _on_loop_exception(self, loop: asyncio.AbstractEventLoop, details: dict[str, Any]) -> None:
         """Fail the run if an event loop callback raised an exception, which indicates a bug.
@@ -343,15 +343,15 @@ class SimServer:
 
     def _terminate_process(self, description: str, torn_writes: TornWriteMode | None) -> None:
         """Terminate the process. Unless ``torn_writes`` is None, the server also loses power."""
-        self.context.world.record_story_event(self.name, description, state="down")
+        self.context.world.record_timeline_event(self.name, description, state="down")
         if self.expected_disk.is_blank:
             self.context.world.probes["initial member ended before it joined"] += 1
-        self.is_up = self.is_open_to_clients = False
+        self.is_up = self.is_listening = False
         self.loop.kill()
         self.fsync_gate.drop_blocked_calls()
         self.snapshot_gate.drop_blocked_calls()
         self.archive.close_file()
-        self.node = self.consensus = self.peer_network = self.bootstrap = None
+        self.node = self.consensus = self.peer_transport = self.bootstrap = None
         if torn_writes is None:
             self.files.on_process_death()
         else:
@@ -361,19 +361,19 @@ class SimServer:
     def stop(self) -> None:
         """Simulate SIGTERM."""
         self.is_stopping = True
-        self.context.world.record_story_event(self.name, "is told to stop")
+        self.context.world.record_timeline_event(self.name, "is told to stop")
         if self.node is not None:
             self.loop.post_external_callback(self.node.stop, "SIGTERM")
         elif self._main_task is not None:
             self.loop.post_external_callback(self._main_task.cancel)
 
     def pause(self) -> None:
-        self.context.world.record_story_event(self.name, "is paused", state="paused")
+        self.context.world.record_timeline_event(self.name, "is paused", state="paused")
         self.loop.pause()
 
     def resume(self) -> None:
         if self.loop.is_paused:
-            self.context.world.record_story_event(self.name, "continues", state="running")
+            self.context.world.record_timeline_event(self.name, "continues", state="running")
             self.resumed_at_ms = self.context.world.now_ms
             self.loop.resume()
 
@@ -388,7 +388,7 @@ class SimServer:
             except PowerCut:
                 self._cut_power_with_random_torn_writes()
 
-        self.loop.call_later_off_loop(delay_ms / 1000, run)
+        self.loop.call_later_in_simulated_thread(delay_ms / 1000, run)
 
     def _estimate_total_fsync_s(self) -> float:
         """Return the approximate total duration of all fsyncs so far."""
@@ -401,18 +401,18 @@ class SimServer:
     def copy_disk(self) -> DiskCopy:
         return DiskCopy(self.files.copy_durable_files(), self.expected_disk.copy())
 
-    def replace_disk(self, disk: DiskCopy | None, *, is_detectable: bool) -> None:
+    def replace_disk(self, disk: DiskCopy | None, *, is_detectable_by_all: bool) -> None:
         """Replace the disk with ``disk``, or with an empty disk if None. The server must be down.
 
-        ``is_detectable`` means that all members can detect the replacement.
+        ``is_detectable_by_all`` means that all members can detect the replacement.
         """
         disk = disk or DiskCopy({}, ExpectedDiskState(self.expected_disk.committed_entries))
         self.files.replace_all_files(disk.files)
         self.archive.delete()
-        lost_entries = self.expected_disk.entries if is_detectable else ()
+        lost_entries = self.expected_disk.entries if is_detectable_by_all else ()
         self.expected_disk.record_disk_replacement(disk.expected_disk, lost_entries=lost_entries)
         self.has_replaced_disk = True
-        self.has_detectably_replaced_disk = is_detectable
+        self.has_detectably_replaced_disk = is_detectable_by_all
 
     def _on_directory_synced(self, durable_names: set[str], new_names: set[str]) -> None:
         """Record newly durable snapshots, and check that they match the log and that enough are retained."""
@@ -422,7 +422,7 @@ class SimServer:
                 meta = reader.meta
                 self.expected_disk.record_snapshot(meta)
                 batch_count = self.context.safety_checker.batch_count_at_index[meta.index]
-                self.context.reference.check_snapshot(
+                self.context.reference_checker.check_snapshot(
                     f"the snapshot of {self.name}", batch_count, list(reader)
                 )
             self.context.world.trace(f"{self.name} has a snapshot {meta.index}@{meta.term}")
@@ -433,24 +433,24 @@ class SimServer:
             # A node retains two snapshots, but may lose one to a full disk or to a scrub (integrity check).
             is_scrubbing_enabled = bool(self.context.plan.scrub_interval_ms)
             may_retain_only_one = self.files.was_space_ever_limited or is_scrubbing_enabled
-            self.expected_disk.record_remaining_snapshots(
+            self.expected_disk.record_snapshot_pruning(
                 durable_names, required_count=1 if may_retain_only_one else 2
             )
 
     # -- the network and requests --------------------------------------------------------------------------
 
     def receive_envelopes(self, envelopes: Sequence[Envelope]) -> None:
-        if self.peer_network is not None and self.peer_network.try_accept_peer(envelopes[0].sender):
-            self.loop.post_external_callback(self.peer_network.callbacks.on_envelopes, envelopes)
+        if self.peer_transport is not None and self.peer_transport.try_accept_peer(envelopes[0].sender):
+            self.loop.post_external_callback(self.peer_transport.callbacks.on_envelopes, envelopes)
 
     def on_peer_lost(self, peer: NodeId) -> None:
-        if self.peer_network is not None:
+        if self.peer_transport is not None:
             self.context.world.trace(f"{self.name} loses {peer}")
-            self.loop.post_external_callback(self.peer_network.on_connection_lost, peer)
+            self.loop.post_external_callback(self.peer_transport.on_connection_lost, peer)
 
     def receive_status(self, sender: NodeId, status: Mapping[str, Any]) -> None:
-        if self.peer_network is not None and self.peer_network.try_accept_peer(sender):
-            self.peer_network.registry.record_status(sender, status)
+        if self.peer_transport is not None and self.peer_transport.try_accept_peer(sender):
+            self.peer_transport.registry.record_status(sender, status)
 
     def take_snapshot(self) -> None:
         self._spawn_request("snapshot", 10_000.0, lambda service, deadline: service.take_snapshot(deadline))
@@ -476,7 +476,7 @@ class SimServer:
 
     def change_members(self, change: MembershipChange, *, force: bool, timeout_ms: float) -> None:
         if force and isinstance(change, PromoteLearner):
-            self.context.safety_checker.force_promoted.add(change.node)
+            self.context.safety_checker.force_promoted_nodes.add(change.node)
         self._spawn_request(
             "change of members",
             timeout_ms,
@@ -508,7 +508,7 @@ class SimServer:
     # -- clocks and status ---------------------------------------------------------------------------------
 
     @property
-    def clock_ms(self) -> float:
+    def monotonic_ms(self) -> float:
         """The time on the process's monotonic clock, which may drift from virtual time."""
         return self.loop.time() * 1000
 
@@ -534,7 +534,7 @@ class SimServer:
 
     @property
     def accepts_requests(self) -> bool:
-        return self.is_open_to_clients and not self.loop.is_paused
+        return self.is_listening and not self.loop.is_paused
 
     @property
     def has_lost_data(self) -> bool:
@@ -550,7 +550,7 @@ class SimServer:
                 self.context.world.probes["duplicate batch dropped"] += 1
             elif any(type(result) is PostponedResult for result in applied.results):
                 self.context.world.probes["command postponed"] += 1
-        self.context.reference.check_batch_results(self._applied_batch_count, time_ms, data, applied)
+        self.context.reference_checker.check_batch_results(self._applied_batch_count, time_ms, data, applied)
         self._applied_batch_count += 1
 
     def on_snapshot_installed(self, meta: SnapshotMeta) -> None:
@@ -566,7 +566,7 @@ class SimServer:
         is partly applied, check instead that no partial command is visible.
         """
         assert self.node is not None
-        reference = self.context.reference
+        reference = self.context.reference_checker
         batch_count = self.context.safety_checker.batch_count_at_index[self.node.replica.last_applied]
         if self._applied_batch_count != batch_count:
             raise InvariantViolation(
@@ -577,7 +577,7 @@ class SimServer:
             reference.ensure_batch_replayed(batch_count, time_ms, batch_data, is_first_occurrence)
             reference.check_no_partial_command_visible(self.name, batch_count, self.machine)
             # Give the fault injector a chance to interrupt the half-applied entry.
-            self.context.on_slice(self.name)
+            self.context.on_entry_partly_applied(self.name)
             return
         reference.check_machine(self.name, batch_count, self.machine)
         if full_state:
@@ -585,16 +585,16 @@ class SimServer:
 
 
 class StubFrontEnd:
-    """A front end that serves no protocol. It only maintains ``SimServer.is_open_to_clients``."""
+    """A front end that serves no protocol. It only maintains ``SimServer.is_listening``."""
 
     def __init__(self, server: SimServer) -> None:
         self._server = server
 
     async def open(self) -> None:
-        self._server.is_open_to_clients = True
+        self._server.is_listening = True
 
     async def stop_accepting(self) -> None:
-        self._server.is_open_to_clients = False
+        self._server.is_listening = False
 
     async def drain(self, timeout_s: float) -> None:
         loop = self._server.loop
@@ -615,7 +615,7 @@ class SimEnvironment:
         self._server = server
         self._config = config
         self.secrets = NodeSecrets(config)
-        self.lock = lock
+        self.data_dir_lock = lock
         self.random = server.context.world.random
         self.clock = server.loop.time
         # Only simulations that configure history archives give their nodes a wall clock.
@@ -629,8 +629,8 @@ class SimEnvironment:
         return self._server.log_writer
 
     def create_peer_transport(self, local_hello: Hello, callbacks: PeerCallbacks) -> SimPeerTransport:
-        self._server.peer_network = SimPeerTransport(self._server, local_hello, callbacks)
-        return self._server.peer_network
+        self._server.peer_transport = SimPeerTransport(self._server, local_hello, callbacks)
+        return self._server.peer_transport
 
     def create_io_thread(self, name: str) -> SimIoThread:
         return SimIoThread(self._server, name)
@@ -639,8 +639,8 @@ class SimEnvironment:
         return self._server.archive.open(cluster_id)
 
     def create_group_transport(self) -> GroupTransport | None:
-        return self._server.setup_hooks.make_group_transport(self._server)
+        return self._server.simulation.make_group_transport(self._server)
 
     def create_front_end(self, database: NodeDatabase) -> FrontEnd:
-        self._server.front_end = self._server.setup_hooks.make_front_end(self._server, self._config, database)
+        self._server.front_end = self._server.simulation.make_front_end(self._server, self._config, database)
         return self._server.front_end

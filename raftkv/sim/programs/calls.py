@@ -28,11 +28,11 @@ from raftkv.sim.programs.formatting import format_call, format_error_suffix, for
 from raftkv.sim.programs.host import HostLoop, ProgramLoop
 from raftkv.sim.programs.run import get_program_run
 from raftkv.sim.programs.sandbox import patch
-from raftkv.sim.world.internals import running_loop
+from raftkv.sim.world.internals import get_running_loop_or_none
 from raftkv.state_machine.commands.commands import SequencedCommand
 from raftkv.state_machine.commands.results import RejectedResult
 from raftkv.state_machine.engine import machine
-from raftkv.state_machine.idempotency.numbered_keys import NumberedKey, parse_numbered_key
+from raftkv.state_machine.idempotency.numbered_keys import SequencedKey, parse_sequenced_key
 from raftkv.state_machine.store.slices import Sliced
 
 Method = Callable[..., Any]
@@ -74,7 +74,7 @@ def observe_client_calls() -> Iterator[None]:
         (BaseLock, "acquire", _observe_lock_acquire),
         (BaseLock, "release", _observe_lock_release),
         (AsyncKeptLease, "start", _observe_lease_start),
-        (AsyncPartitions, "changed", _observe_work_partition_change),
+        (AsyncPartitions, "changed", _observe_partition_rebalance),
         (RetryingCall, "run", _observe_retrying_call),
     ]
     for cls in (AsyncClient, AsyncTxnBuilder):
@@ -86,7 +86,7 @@ def observe_client_calls() -> Iterator[None]:
         ]
     node_observers: dict[str, Method] = {
         "execute_once": _observe_idempotent_command,
-        "execute_new_numbered_writes": _observe_bulk_writes,
+        "bulk_execute_sequenced_writes": _observe_bulk_writes,
     }
     with ExitStack() as stack:
         for owner, name, observer in client_observers:
@@ -98,7 +98,7 @@ def observe_client_calls() -> Iterator[None]:
 
 
 def _stop_on_simulated_sigterm(_: object, stop: Callable[[], None]) -> AbstractContextManager[None]:
-    loop = running_loop()
+    loop = get_running_loop_or_none()
     return loop.sigterm.register_stop_callback(stop) if isinstance(loop, ProgramLoop) else nullcontext()
 
 
@@ -110,7 +110,7 @@ def _wrap_with_observer(method: Method, observer: Method) -> Method:
 
     @wraps(method)
     def wrapper(*args: Any, **options: Any) -> Any:
-        loop = running_loop()
+        loop = get_running_loop_or_none()
         caller_module = str(sys._getframe(1).f_globals.get("__name__"))
         is_internal_request = observer is _observe_request and caller_module.startswith("raftkv.client.")
         if not isinstance(loop, ProgramLoop) or is_internal_request:
@@ -135,7 +135,7 @@ async def _observe_request(
     if method_name == "batch":
         operations = args[0] if args else options.pop("operations", ())
         args = (list(operations), *args[1:])
-    await run.faults.maybe_inject_step_fault(process_loop)
+    await run.faults.maybe_inject_fault_around_request(process_loop)
     request_coroutine = original(client_or_builder, *args, **options)
     arguments = _cached_signature(original).bind(client_or_builder, *args, **options).arguments
     # A builder holds its transaction, so record that as if it were an argument.
@@ -155,13 +155,13 @@ async def _observe_request(
         result = await request_coroutine
     except BaseException as error:
         run.history.record_result(recorded_call, error)
-        process_loop.add_to_story(f"calls {call_text}{format_error_suffix(error)}")
+        process_loop.add_to_timeline(f"calls {call_text}{format_error_suffix(error)}")
         raise
     finally:
         run.writes_in_flight.pop(recorded_call, None)
     run.history.record_result(recorded_call, result)
-    process_loop.add_to_story(f"calls {call_text}{format_result_suffix(result)}")
-    await run.faults.maybe_inject_step_fault(process_loop)
+    process_loop.add_to_timeline(f"calls {call_text}{format_result_suffix(result)}")
+    await run.faults.maybe_inject_fault_around_request(process_loop)
     return result
 
 
@@ -174,7 +174,7 @@ async def _observe_retrying_call(process_loop: ProgramLoop, original: Method, ca
         return await original(call)
     except RaftkvError as error:
         if error.outcome is Outcome.NOT_APPLIED:
-            idempotency_key = parse_numbered_key(call._request.idempotency_key or "")
+            idempotency_key = parse_sequenced_key(call._request.idempotency_key or "")
             if idempotency_key:
                 get_program_run(process_loop).outcome_checker.record_not_applied(
                     idempotency_key, process_loop.name, error
@@ -183,12 +183,12 @@ async def _observe_retrying_call(process_loop: ProgramLoop, original: Method, ca
 
 
 def _observe_idempotent_command(
-    original: Method, state: Any, idempotency_key: str | NumberedKey, *args: Any
+    original: Method, state: Any, idempotency_key: str | SequencedKey, *args: Any
 ) -> Sliced[Any]:
     """Execute a command in a node's state machine, and record it as applied if it changed the store."""
     revision_before = state.store.revision
     result = yield from original(state, idempotency_key, *args)
-    if isinstance(idempotency_key, NumberedKey) and state.store.revision > revision_before:
+    if isinstance(idempotency_key, SequencedKey) and state.store.revision > revision_before:
         _record_applied_write(idempotency_key)
     return result
 
@@ -202,12 +202,12 @@ def _observe_bulk_writes(
     # The bulk path may stop early, so there may be fewer results than writes.
     for result, write in zip(results, writes_copy, strict=False):
         if not isinstance(result, RejectedResult):
-            _record_applied_write(NumberedKey(write.client, write.seq, write.low))
+            _record_applied_write(SequencedKey(write.client, write.seq, write.low))
     return results
 
 
-def _record_applied_write(idempotency_key: NumberedKey) -> None:
-    if isinstance(loop := running_loop(), HostLoop):
+def _record_applied_write(idempotency_key: SequencedKey) -> None:
+    if isinstance(loop := get_running_loop_or_none(), HostLoop):
         get_program_run(loop).outcome_checker.record_applied(idempotency_key)
 
 
@@ -215,7 +215,7 @@ async def _observe_worker_function(process_loop: ProgramLoop, original: Method, 
     """Run a worker's function, and fail the test on a failed assertion, which the worker would only log."""
     error = await original(user_function)
     if isinstance(error, AssertionError):
-        get_program_run(process_loop).report_exception(process_loop.name, error)
+        get_program_run(process_loop).fail_with_exception(process_loop.name, error)
     return error
 
 
@@ -226,13 +226,13 @@ async def _observe_lock_acquire(
     try:
         token: int = await original(lock, **options)
     except RaftkvError as error:
-        process_loop.add_to_story(f"doesn't get {lock}{format_error_suffix(error)}")
+        process_loop.add_to_timeline(f"doesn't get {lock}{format_error_suffix(error)}")
         raise
     finally:
         process_loop.waiting_for_lock_since_ms = _NOT_WAITING
     process_loop.held_lock_count += 1
     get_program_run(process_loop).lock_holders_by_lease[lock.lease] = process_loop.name, str(lock)
-    process_loop.add_to_story(f"gets {lock}, fencing token {token}")
+    process_loop.add_to_timeline(f"gets {lock}, fencing token {token}")
 
     # Don't await here, because the task could be cancelled after it has already acquired the lock.
     get_program_run(process_loop).faults.fire_trigger(_HOLDING_LOCK_TRIGGER, process_loop)
@@ -250,7 +250,7 @@ async def _observe_lock_release(
     lease_id = lock.lease
     is_lost = lock.lost
     process_loop.held_lock_count -= 1
-    process_loop.add_to_story(f"notices that it has lost {lock}" if is_lost else f"releases {lock}")
+    process_loop.add_to_timeline(f"notices that it has lost {lock}" if is_lost else f"releases {lock}")
     if not is_lost and (holder := run.lock_holders_by_lease.pop(lease_id, None)):
         # If the lease still exists after the delay, the release hasn't reached the cluster. In that case,
         # track the lease again, so that the timeline shows when it ends.
@@ -269,7 +269,7 @@ async def _observe_lease_start(
     await original(lease, **options)
 
 
-async def _observe_work_partition_change(
+async def _observe_partition_rebalance(
     process_loop: ProgramLoop, original: Method, /, *args: Any, **options: Any
 ) -> Any:
     """Record the partitions that a process gains or loses, and expose it to the faults for lock holders."""
@@ -277,6 +277,6 @@ async def _observe_work_partition_change(
     if change is not None:
         for verb, partitions in (("gets", change.gained), ("gives up", change.lost)):
             if partitions:
-                process_loop.add_to_story(f"{verb} the partitions {short_repr(sorted(partitions))}")
+                process_loop.add_to_timeline(f"{verb} the partitions {short_repr(sorted(partitions))}")
         get_program_run(process_loop).faults.fire_trigger(_HOLDING_LOCK_TRIGGER, process_loop)
     return change

@@ -58,16 +58,16 @@ class _UncheckedNode(CheckedNode):
     def attach_to_server(self, server: CheckedNodeHost) -> None:
         """Connect the node to its server and cluster, without enabling any checks."""
         assert isinstance(server, SimServer)
-        cluster = server.setup_hooks
+        cluster = server.simulation
         assert isinstance(cluster, ProgramClusterSimulation)
         self._server = server
         self._context = server.context
         self.replica = self._replica
         self._report_applied: Callable[[CheckedNodeHost, Entry], None] = cluster.on_entry_applied
 
-    def _on_turn_with_changes(self, ready: Ready) -> None:
+    def _on_ready_processed(self, ready: Ready) -> None:
         """Report the last of the entries that the node has just applied."""
-        super()._on_turn_with_changes(ready)
+        super()._on_ready_processed(ready)
         if ready.committed:
             self._report_applied(self._server, ready.committed[-1])
 
@@ -109,7 +109,7 @@ class ProgramClusterSimulation(Simulation):
         if entry.index > self._last_applied_index:
             is_first_election = self._last_applied_term == 0
             if entry.term > self._last_applied_term and not is_first_election:
-                self.world.record_story_event(server.name, "is the cluster's new leader")
+                self.world.record_timeline_event(server.name, "is the cluster's new leader")
             self._last_applied_index = entry.index
             self._last_applied_term = entry.term
             self.leases = server.machine.leases
@@ -127,7 +127,7 @@ class ProgramClusterSimulation(Simulation):
 
         async def authenticate_unless_rejected(exchange: HttpExchange, route: Route | None) -> Database:
             # A simulated process's address is its name.
-            process_name = get_client_address(exchange.http.transport)
+            process_name = get_client_address(exchange.aiohttp_request.transport)
             error_class = self.access_errors_by_process.get(process_name)
             if error_class is not None:
                 raise error_class("an operator has locked this process out by mistake")

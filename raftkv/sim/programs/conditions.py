@@ -21,7 +21,7 @@ ConditionFunction = Callable[[], Any]
 _PLAIN_DATA_TYPES = (int, float, str, bytes, list, tuple, dict, set, frozenset, deque, type(None))
 
 
-class CheckerOwner(Protocol):
+class FailureReporter(Protocol):
     """The subset of ``ProgramRun`` that its checkers use to report failures."""
 
     world: SimWorld
@@ -36,7 +36,7 @@ class ConditionChecker:
     With ``shows_variables``, the run's report also shows each change of their variables, which is slow.
     """
 
-    def __init__(self, run: CheckerOwner, *, shows_variables: bool) -> None:
+    def __init__(self, run: FailureReporter, *, shows_variables: bool) -> None:
         self.always_conditions: list[ConditionFunction] = []
         self.eventually_conditions: list[ConditionFunction] = []
 
@@ -55,7 +55,7 @@ class ConditionChecker:
                 previous_text = self._recorded_values.get(name)
                 self._recorded_values[name] = text
                 if previous_text is not None and text != previous_text:
-                    self._run.world.record_story_event(process_name, f"changes {name} to {text}")
+                    self._run.world.record_timeline_event(process_name, f"changes {name} to {text}")
 
     def check_always(self, process_name: str) -> None:
         """Check the ``always`` conditions after the process has run a callback."""

@@ -112,7 +112,7 @@ class _DrawnFault(NamedTuple):
     seed: int
 
 
-class FaultInjectorOwner(Protocol):
+class ProgramRunProtocol(Protocol):
     """The subset of ``ProgramRun`` that ``ProgramFaultInjector`` uses."""
 
     seed: int
@@ -128,7 +128,7 @@ class FaultInjectorOwner(Protocol):
 class ProgramFaultInjector:
     """Draws and injects the faults of one run: all of them, or only those in ``fault_numbers``."""
 
-    def __init__(self, run: FaultInjectorOwner, fault_numbers: frozenset[int] | None) -> None:
+    def __init__(self, run: ProgramRunProtocol, fault_numbers: frozenset[int] | None) -> None:
         # The faults injected so far, with ``at_ms`` set to the time of the injection.
         self.injected: list[ScheduledFault] = []
         # Set by the run when no more faults may be injected.
@@ -161,7 +161,7 @@ class ProgramFaultInjector:
                 self._world.call_later(0.0, inject)
 
     @property
-    def are_all_repaired(self) -> bool:
+    def are_all_faults_repaired(self) -> bool:
         return not self._pending_repairs
 
     def repair_all_now(self) -> None:
@@ -185,7 +185,7 @@ class ProgramFaultInjector:
 
     # -- triggers ------------------------------------------------------------------------------------------
 
-    async def maybe_inject_step_fault(self, process_loop: ProgramLoop) -> None:
+    async def maybe_inject_fault_around_request(self, process_loop: ProgramLoop) -> None:
         """Allow a fault to be injected before a process sends a request or uses a response."""
         if self.fire_step_triggers(process_loop):
             # Yield to the event loop, so that the fault hits before the process continues.
@@ -218,7 +218,7 @@ class ProgramFaultInjector:
         fault = self._count_trigger_and_get_fault("request", process_loop)
         if fault is None:
             return None, 0.0
-        self._record_injection_and_reseed(fault)
+        self._begin_injection(fault)
         delay_ms = self._draw_duration_ms() if fault.kind == "delay_request" else 0.0
         return fault.kind, delay_ms
 
@@ -229,7 +229,7 @@ class ProgramFaultInjector:
         self._trigger_counts[trigger] += 1
         return self._faults_by_occurrence.get(_TriggerOccurrence(trigger, self._trigger_counts[trigger]))
 
-    def _record_injection_and_reseed(self, fault: ScheduledFault) -> None:
+    def _begin_injection(self, fault: ScheduledFault) -> None:
         """Add ``fault`` to ``injected``, and switch to its random generator."""
         self.injected.append(replace(fault, at_ms=self._world.now_ms))
         self._random = Random(fault.seed)
@@ -243,7 +243,7 @@ class ProgramFaultInjector:
         unfinished = [candidate for candidate in self._run.processes.values() if not candidate.has_finished]
         if not unfinished or self.has_injection_ended:
             return
-        self._record_injection_and_reseed(fault)
+        self._begin_injection(fault)
         lock_holders = [
             candidate
             for candidate in unfinished
@@ -287,7 +287,7 @@ class ProgramFaultInjector:
     def _inject_kill(self, process: SimProcess) -> None:
         for loop, call_text in self._run.writes_in_flight.values():
             if loop is process.loop:
-                self._world.record_story_event(
+                self._world.record_timeline_event(
                     process.name, f"has sent {call_text}, and waits for the response"
                 )
         process.kill()
@@ -305,10 +305,10 @@ class ProgramFaultInjector:
 
         def resume() -> None:
             if not loop.is_closed():
-                self._world.record_story_event(process.name, "continues", "running")
+                self._world.record_timeline_event(process.name, "continues", "running")
                 loop.resume()
 
-        self._world.record_story_event(process.name, f"is paused for {duration_ms / 1000:.1f} s", "paused")
+        self._world.record_timeline_event(process.name, f"is paused for {duration_ms / 1000:.1f} s", "paused")
         loop.pause()
         self._schedule_repair(resume, duration_ms)
 
@@ -320,12 +320,12 @@ class ProgramFaultInjector:
 
         def restore_access() -> None:
             access_errors.pop(process.name, None)
-            self._world.record_story_event(process.name, "is accepted again")
+            self._world.record_timeline_event(process.name, "is accepted again")
 
         # Real nodes also terminate the watches and waits that are no longer authorized.
         if process.loop is not None:
             self._run.sockets.reset_connections(process.loop)
-        self._world.record_story_event(process.name, f"is refused with {error_class.__name__}")
+        self._world.record_timeline_event(process.name, f"is refused with {error_class.__name__}")
         self._schedule_repair(restore_access)
 
     def _inject_isolate(self, process: SimProcess) -> None:
@@ -346,9 +346,9 @@ class ProgramFaultInjector:
             network.heal_links(links)
             if cut_client_traffic:
                 sockets.heal_partition(host)
-            self._world.record_story_event(host, "is connected again")
+            self._world.record_timeline_event(host, "is connected again")
 
-        self._world.record_story_event(host, description)
+        self._world.record_timeline_event(host, description)
         self._schedule_repair(reconnect)
 
     def _inject_slow(self, host: SimProcess | SimServer) -> None:
@@ -358,9 +358,9 @@ class ProgramFaultInjector:
 
         def speed_up() -> None:
             delays_ms.pop(host.name, None)
-            self._world.record_story_event(host.name, "has a fast network again")
+            self._world.record_timeline_event(host.name, "has a fast network again")
 
-        self._world.record_story_event(
+        self._world.record_timeline_event(
             host.name, f"has a slow network: {delays_ms[host.name]:.0f} ms each way"
         )
         self._schedule_repair(speed_up)
@@ -375,14 +375,16 @@ class ProgramFaultInjector:
         responds_with_504 = idle_action == "answers"
         passes_upgrade = not responds_with_504
         self._run.sockets.proxy = ProxyConfig(self._run.processes, idle_s * 1000, idle_action, passes_upgrade)
-        self._world.record_story_event(
+        self._world.record_timeline_event(
             _NO_HOST, f"A proxy {_PROXY_DESCRIPTIONS[idle_action]} connections that are idle for {idle_s} s"
         )
 
     def _inject_balancer(self, _: SimProcess) -> None:
         """Put a TCP load balancer between the processes and the nodes until the end of the run."""
         self._run.sockets.enable_load_balancer(self._run.processes, [server.name for server in self._servers])
-        self._world.record_story_event(_NO_HOST, "A TCP load balancer passes each connection on to any node")
+        self._world.record_timeline_event(
+            _NO_HOST, "A TCP load balancer passes each connection on to any node"
+        )
 
     # -- nodes ---------------------------------------------------------------------------------------------
 
@@ -404,14 +406,16 @@ class ProgramFaultInjector:
         sockets = self._run.sockets
         server = self._pick_node()
         duration_ms = self._draw_duration_ms()
-        status = sockets.foreign_statuses[server.name] = self._random.choice(_FOREIGN_STATUSES)
+        status = sockets.non_raftkv_status_by_host[server.name] = self._random.choice(_FOREIGN_STATUSES)
 
         def remove_foreign_server() -> None:
-            sockets.foreign_statuses.pop(server.name, None)
+            sockets.non_raftkv_status_by_host.pop(server.name, None)
 
         sockets.inject_foreign_responses(server.name, status)
         self._kill_node_temporarily(server, duration_ms)
-        self._world.record_story_event(server.name, f"is replaced by another server, which answers {status}")
+        self._world.record_timeline_event(
+            server.name, f"is replaced by another server, which answers {status}"
+        )
         self._schedule_repair(remove_foreign_server, duration_ms)
 
     def _inject_pause_node(self, _: SimProcess) -> None:

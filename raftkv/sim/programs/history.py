@@ -65,7 +65,8 @@ class CallHistory:
         return [
             _to_history_operation(call, action)
             for call in calls
-            if (action := _to_history_action(call)) is not None and not _is_in_ranges(action.key, untracked)
+            if (action := _parse_requested_action(call)) is not None
+            and not _is_in_ranges(action.key, untracked)
         ]
 
 
@@ -116,7 +117,7 @@ def _iter_written_ranges(ops: Iterable[object]) -> Iterator[KeyRange]:
                 yield _single_key_range(key)
 
 
-def _to_history_action(call: RecordedClientCall) -> history.Get | history.Put | history.Delete | None:
+def _parse_requested_action(call: RecordedClientCall) -> history.Get | history.Put | history.Delete | None:
     """Return what ``call`` requested, or None unless it is a linearizable read, a put or a delete."""
     arguments = call.arguments
     condition = None

@@ -50,7 +50,7 @@ class HostLoopOwner(Protocol):
 
     def is_node(self, host: str) -> bool: ...
 
-    def report_exception(self, name: str, error: BaseException) -> None: ...
+    def fail_with_exception(self, name: str, error: BaseException) -> None: ...
 
 
 def _make_unsupported_method(operation: str) -> Any:
@@ -94,10 +94,10 @@ class ProgramLoop(HostLoop):
         # Check the test's ``sim.always`` conditions after every callback of this loop.
         self.after_callback = lambda: run.conditions.check_always(name)
 
-    def add_to_story(self, action: str) -> None:
+    def add_to_timeline(self, action: str) -> None:
         """Add an action of this process to the timeline, after any changes to the conditions' variables."""
         self.run.conditions.record_variable_changes(self.name)
-        self.run.world.record_story_event(self.name, action)
+        self.run.world.record_timeline_event(self.name, action)
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         task = super().create_task(coro, name=options.get("name"), context=options.get("context"))
@@ -112,7 +112,7 @@ class ProgramLoop(HostLoop):
 
             # Report the error immediately, because the process may be killed before it awaits the task.
             if fails_test and self.name != TEST_PROCESS:
-                self.run.report_exception(self.name, error)
+                self.run.fail_with_exception(self.name, error)
 
     def collect_unretrieved_errors(self) -> list[BaseException]:
         """Return the exceptions of failed tasks that were never awaited, and mark them as retrieved."""
@@ -135,7 +135,7 @@ class ProgramLoop(HostLoop):
             and not isinstance(error, asyncio.CancelledError)
             and not is_expected_crash(error)
         ):
-            self.run.report_exception(self.name, error)
+            self.run.fail_with_exception(self.name, error)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if self._exception_handler is not None:
@@ -169,7 +169,7 @@ class ProgramLoop(HostLoop):
     def raise_not_simulated(self, operation: str, advice: str) -> NoReturn:
         """Raise ``NotSimulated``, and fail the test even if the program catches the exception."""
         error = NotSimulated(f"{operation} can't be simulated. {advice}.")
-        self.run.report_exception(self.name, error)
+        self.run.fail_with_exception(self.name, error)
         raise error
 
     def run_in_executor(self, *args: Any) -> NoReturn:  # type: ignore[override]

@@ -25,7 +25,7 @@ _RESTART_DELAY_RANGE_MS = (500.0, 2_000.0)
 _GRACE_PERIOD_MS = 30_000.0
 
 
-class SimProcessOwner(Protocol):
+class ProgramRunProtocol(Protocol):
     """The subset of ``ProgramRun`` that a ``SimProcess`` uses."""
 
     world: SimWorld
@@ -38,16 +38,16 @@ class SimProcessOwner(Protocol):
 
     def new_client(self) -> AsyncClient: ...
 
-    def report_unretrieved_errors(self, loop: ProgramLoop) -> None: ...
+    def fail_on_unretrieved_errors(self, loop: ProgramLoop) -> None: ...
 
-    def report_exception(self, name: str, error: BaseException) -> None: ...
+    def fail_with_exception(self, name: str, error: BaseException) -> None: ...
 
 
 class SimProcess:
     """A process that runs the user's function ``main``, with a new event loop and client at every start."""
 
     def __init__(
-        self, run: SimProcessOwner, name: str, main: Callable[[AsyncClient], Awaitable[object]]
+        self, run: ProgramRunProtocol, name: str, main: Callable[[AsyncClient], Awaitable[object]]
     ) -> None:
         self.name = name
 
@@ -59,16 +59,16 @@ class SimProcess:
         self._crashes_after_faults: list[str] = []
         # True from SIGTERM until the next start.
         self._is_redeploying = False
-        self._run = run
+        self._program_run = run
         self._world = run.world
         self._main = main
         run.world.call_later(run.world.random.uniform(0, _MAX_START_DELAY_MS), self.start)
 
     def start(self) -> None:
         if self.loop is None and not self.has_finished:
-            loop = self.loop = self._run.new_loop(self.name)
+            loop = self.loop = self._program_run.new_loop(self.name)
             self._is_redeploying = False
-            self._world.record_story_event(self.name, "starts", "running")
+            self._world.record_timeline_event(self.name, "starts", "running")
             loop.create_task(self._call_main()).add_done_callback(partial(self._on_main_task_done, loop))
 
     @property
@@ -81,7 +81,7 @@ class SimProcess:
             return f"{self.name} keeps crashing even without faults: {self._crashes_after_faults[-1]}"
         if (loop := self.loop) is None:
             return ""
-        if loop.longest_sleep_ms > self._run.duration_ms:
+        if loop.longest_sleep_ms > self._program_run.duration_ms:
             return (
                 f"{self.name} sleeps for {loop.longest_sleep_ms / 1000:.0f} s, so what follows isn't tested. "
                 "Sleep less, or raise duration=. To wait forever, use await asyncio.Event().wait()"
@@ -89,14 +89,14 @@ class SimProcess:
         # ``waiting_for_lock_since_ms`` is infinite unless the process is waiting for a lock.
         if (
             loop.held_lock_count
-            and self._world.now_ms - loop.waiting_for_lock_since_ms > self._run.duration_ms / 2
+            and self._world.now_ms - loop.waiting_for_lock_since_ms > self._program_run.duration_ms / 2
         ):
             return f"{self.name} holds a lock, and keeps waiting for another one: is that a deadlock?"
         return ""
 
     def kill(self) -> None:
         if self.loop is not None:
-            self._world.record_story_event(self.name, "is killed", "down")
+            self._world.record_timeline_event(self.name, "is killed", "down")
             self.loop.kill()
             self.loop = None
 
@@ -108,13 +108,13 @@ class SimProcess:
         def terminate(description: str) -> None:
             # Do nothing if the process that got the signal has already exited.
             if self.loop is loop:
-                self._world.record_story_event(self.name, description, "down")
+                self._world.record_timeline_event(self.name, description, "down")
                 loop.kill()
                 self.loop = None
                 self._schedule_restart()
 
         self._is_redeploying = True
-        self._world.record_story_event(self.name, "gets SIGTERM for a deployment")
+        self._world.record_timeline_event(self.name, "gets SIGTERM for a deployment")
         loop.call_soon(loop.sigterm.deliver, partial(terminate, "is ended by SIGTERM"))
         self._world.call_later(
             _GRACE_PERIOD_MS, partial(terminate, "is killed, because it hasn't stopped in time")
@@ -129,7 +129,7 @@ class SimProcess:
         Any other exception fails the run, except for a successful ``SystemExit``.
         """
         try:
-            awaitable = self._main(self._run.new_client())
+            awaitable = self._main(self._program_run.new_client())
             if not inspect.isawaitable(awaitable):
                 raise TypeError(f"the function of the process {self.name!r} must be defined with async def")
             await awaitable
@@ -139,7 +139,7 @@ class SimProcess:
             if is_expected_crash(error):
                 return error
             if not isinstance(error, SystemExit) or error.code:
-                self._run.report_exception(self.name, error)
+                self._program_run.fail_with_exception(self.name, error)
         return None
 
     def _on_main_task_done(self, loop: ProgramLoop, main_task: asyncio.Task[BaseException | None]) -> None:
@@ -152,7 +152,7 @@ class SimProcess:
             if remaining_tasks:
                 await asyncio.wait(remaining_tasks)
             # The teardown kills the loop, so it must run outside of it.
-            loop.call_later_off_loop(
+            loop.call_later_in_simulated_thread(
                 0.0, partial(self._tear_down_and_maybe_restart, loop, main_task.result())
             )
 
@@ -160,20 +160,20 @@ class SimProcess:
 
     def _tear_down_and_maybe_restart(self, loop: ProgramLoop, crash: BaseException | None) -> None:
         """Tear down the process, and schedule a restart if it crashed or is being redeployed."""
-        self._run.report_unretrieved_errors(loop)
+        self._program_run.fail_on_unretrieved_errors(loop)
         loop.kill()
         self.loop = None
         if crash is None and self._is_redeploying:
-            self._world.record_story_event(self.name, "stops", "down")
+            self._world.record_timeline_event(self.name, "stops", "down")
             self._schedule_restart()
             return
         if crash is None:
             self.has_finished = True
-            self._world.record_story_event(self.name, "finishes", "finished")
+            self._world.record_timeline_event(self.name, "finishes", "finished")
             return
         while isinstance(crash, BaseExceptionGroup):
             crash = crash.exceptions[0]
-        self._world.record_story_event(self.name, f"crashes with {type(crash).__name__}", "down")
-        if self._run.has_fault_injection_ended:
+        self._world.record_timeline_event(self.name, f"crashes with {type(crash).__name__}", "down")
+        if self._program_run.has_fault_injection_ended:
             self._crashes_after_faults.append(f"{type(crash).__name__}: {crash}")
         self._schedule_restart()

@@ -38,7 +38,7 @@ import raftkv
 from raftkv.client import forks
 from raftkv.sim.programs.host import USE_FAKE_HINT, USE_TASKS_HINT, HostLoop, ProgramLoop
 from raftkv.sim.programs.run import get_program_run
-from raftkv.sim.world.internals import LOOP_BINDING_METHOD, running_loop
+from raftkv.sim.world.internals import LOOP_BINDING_METHOD, get_running_loop_or_none
 
 _PACKAGE_PATH = f"{Path(raftkv.__file__).parent}{os.sep}"
 _STDLIB_PATH_PREFIXES = (sysconfig.get_path("stdlib") + os.sep, "<frozen")
@@ -100,7 +100,7 @@ def sandbox() -> Iterator[None]:
         stack.callback(random.setstate, random.getstate())
         _patch_method(stack, threading.Thread, "start", _guard_thread_start)
         asyncio_primitive_base, get_loop_name = LOOP_BINDING_METHOD
-        _patch_method(stack, asyncio_primitive_base, get_loop_name, _fake_get_loop)
+        _patch_method(stack, asyncio_primitive_base, get_loop_name, _get_loop_without_binding_check)
         modules = [module for module in list(sys.modules.values()) if type(module) is ModuleType]
         for module in modules:
             needs_real_functions = vars(module) is globals()  # True only for this module.
@@ -190,7 +190,7 @@ class _SandboxedFunction:
         self._fake = fake
 
     def __call__(self, *args: Any, **options: Any) -> Any:
-        loop = running_loop()
+        loop = get_running_loop_or_none()
         if isinstance(loop, HostLoop):
             return self._fake(loop, *args, **options)
         return self._real(*args, **options)
@@ -222,7 +222,7 @@ def _guard_time_sleep(loop: ProgramLoop, seconds: float) -> None:
 
 def _guard_thread_start(thread: threading.Thread, real_start: Callable[[threading.Thread], None]) -> None:
     """Reject ``threading.Thread.start`` in simulated code. Python 3.11 has no audit event for it."""
-    loop = running_loop()
+    loop = get_running_loop_or_none()
     if isinstance(loop, ProgramLoop) and not _is_called_by_tooling():
         if thread.name == "raftkv-client":
             loop.raise_not_simulated(
@@ -232,12 +232,12 @@ def _guard_thread_start(thread: threading.Thread, real_start: Callable[[threadin
     real_start(thread)
 
 
-def _fake_get_loop(primitive: object, real_get_loop: Callable[[object], object]) -> object:
+def _get_loop_without_binding_check(primitive: object, real_get_loop: Callable[[object], object]) -> object:
     """Bypass asyncio's check that an ``Event`` or ``Queue`` is used by only one event loop.
 
     This lets the test and its simulated processes share such objects.
     """
-    loop = running_loop()
+    loop = get_running_loop_or_none()
     return loop if isinstance(loop, HostLoop) else real_get_loop(primitive)
 
 
@@ -275,7 +275,7 @@ def _fake_strftime(loop: HostLoop, time_format: str, time_tuple: time.struct_tim
     return _real_strftime(time_format, time_tuple or time.localtime())
 
 
-def _wrap_with_simulated_now(real: Callable[..., Any]) -> Callable[..., Any]:
+def _default_to_simulated_time(real: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a function like ``time.gmtime`` so that its argument defaults to the simulated time."""
     return lambda loop, seconds=None: real(_read_unix_time_s(loop) if seconds is None else seconds)
 
@@ -315,8 +315,8 @@ _FAKES_BY_REAL_FUNCTION: dict[Any, Callable[..., Any]] = {
     time.perf_counter_ns: lambda loop: round(_read_monotonic_s(loop) * 1e9),
     time.time: _read_unix_time_s,
     time.time_ns: lambda loop: round(_read_unix_time_s(loop) * 1e9),
-    time.gmtime: _wrap_with_simulated_now(time.gmtime),
-    time.localtime: _wrap_with_simulated_now(time.localtime),
+    time.gmtime: _default_to_simulated_time(time.gmtime),
+    time.localtime: _default_to_simulated_time(time.localtime),
     time.strftime: _fake_strftime,
     time.sleep: _guard_time_sleep,
     asyncio.sleep: _fake_asyncio_sleep,
@@ -354,7 +354,7 @@ def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
     """Raise ``NotSimulated`` if the user's code performs real I/O. In-memory SQLite databases are allowed."""
     if event not in _FORBIDDEN_AUDIT_EVENTS:
         return
-    loop = running_loop()
+    loop = get_running_loop_or_none()
     is_in_memory_database = arguments[:1] == (":memory:",)
     if not isinstance(loop, ProgramLoop) or is_in_memory_database or _is_called_by_tooling():
         return

@@ -52,7 +52,7 @@ class ServiceProxy:
         path = self._service_path
         # A synchronous ``sim.always`` or ``sim.eventually`` check can't await, so it bypasses the network.
         if get_program_run(loop).conditions.is_calling_condition:
-            return _resolve_synchronously(path, self.__wrapped__(*args, **kwargs))
+            return _get_result_without_suspending(path, self.__wrapped__(*args, **kwargs))
         coroutine: Any = _call_service(
             loop, path, self.__wrapped__, _copy_payload(args), _copy_payload(kwargs)
         )
@@ -95,7 +95,7 @@ def _copy_payload(value: Any) -> Any:
         return value
 
 
-def _resolve_synchronously(path: str, result: Any) -> Any:
+def _get_result_without_suspending(path: str, result: Any) -> Any:
     """Return a call's result for a synchronous check. Raise TypeError if the call would suspend."""
     if not inspect.iscoroutine(result):
         return result
@@ -120,7 +120,7 @@ async def _call_service(
     world = run.world
     assert isinstance(caller_loop, ProgramLoop)
     # Allow a fault to hit the caller here, and again after the response.
-    await run.faults.maybe_inject_step_fault(caller_loop)
+    await run.faults.maybe_inject_fault_around_request(caller_loop)
     call_text = format_call(path, args, kwargs)
     response = caller_loop.create_future()
     fault_kind, extra_delay_ms = run.faults.draw_request_fault(caller_loop)
@@ -147,10 +147,10 @@ async def _call_service(
 
             # A failed assertion fails the test even if the caller never receives the error.
             if isinstance(error, AssertionError):
-                run.report_exception(service_loop.name, error)
-        _add_call_to_story(caller_loop, service_loop.name, call_text, result, error)
+                run.fail_with_exception(service_loop.name, error)
+        _add_call_to_timeline(caller_loop, service_loop.name, call_text, result, error)
         if fault_kind == "lose_response":
-            world.record_story_event(
+            world.record_timeline_event(
                 service_loop.name, f"responds to {caller_loop.name}, but the response is lost"
             )
             error = no_response_error
@@ -161,11 +161,11 @@ async def _call_service(
             respond(_copy_payload(result), error)
 
     if fault_kind == "lose_request":
-        world.record_story_event(caller_loop.name, f"calls {call_text}, but the request is lost")
+        world.record_timeline_event(caller_loop.name, f"calls {call_text}, but the request is lost")
         respond(None, no_response_error)
     else:
         if extra_delay_ms:
-            world.record_story_event(
+            world.record_timeline_event(
                 caller_loop.name, f"sends {call_text}, which is delayed by {extra_delay_ms / 1000:.1f} s"
             )
         delay_ms = extra_delay_ms + run.sockets.draw_delay_ms(caller_loop.name, service_loop.name)
@@ -174,11 +174,11 @@ async def _call_service(
             delay_ms, lambda: service_loop.post_external_callback(service_loop.create_task, execute())
         )
     result = await response
-    await run.faults.maybe_inject_step_fault(caller_loop)
+    await run.faults.maybe_inject_fault_around_request(caller_loop)
     return result
 
 
-def _add_call_to_story(
+def _add_call_to_timeline(
     caller_loop: ProgramLoop, service_name: str, call_text: str, result: object, error: Exception | None
 ) -> None:
     """Record an executed call as an event that involves both the caller and the service."""
@@ -190,6 +190,6 @@ def _add_call_to_story(
         result_text = f" → {short_repr(result)}"
     line = f"{caller_loop.name} calls {call_text}{result_text}"
     world = caller_loop.run.world
-    world.story_events.append(
+    world.timeline_events.append(
         StoryEvent(round(world.now_ms), caller_loop.name, line, others={service_name: None})
     )

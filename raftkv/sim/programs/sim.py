@@ -67,7 +67,7 @@ class Sim:
         """
         _require_function(function, f"sim.process({name!r}, worker), not worker(...)")
         # Reserve the name, and give it a lane in the run's timeline (its *story*).
-        self._run.add_story_lane(name)
+        self._run.add_timeline_participant(name)
         self._run.add_process(SimProcess(self._run, name, lambda client: function(client, *args, **options)))
 
     def service(self, name: str, fake: object) -> Any:
@@ -92,7 +92,7 @@ class Sim:
             raise TypeError(
                 f"expected an object, got a class: write sim.service({name!r}, {fake.__name__}())"
             )
-        self._run.add_story_lane(name)
+        self._run.add_timeline_participant(name)
         return ServiceProxy(self._run.new_loop(name), name, fake)
 
     def client(self) -> AsyncClient:
@@ -149,7 +149,7 @@ class Sim:
         """
         loop = asyncio.get_running_loop()
         assert isinstance(loop, ProgramLoop)
-        loop.add_to_story(str(text))
+        loop.add_to_timeline(str(text))
 
 
 SimTestFunction = Callable[[Sim], Awaitable[object]]

@@ -21,7 +21,7 @@ from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import RaftkvError
 from raftkv.sim.node.rest import send_http_request
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.sharding.group_clusters import ClusterRegistry, GroupBackup, GroupPlan
+from raftkv.sim.sharding.group_clusters import GroupBackup, GroupPlan, SimGroupRegistry
 from raftkv.sim.sharding.groups import ShardedSimulation
 from raftkv.state_machine.store.ring import shard_of_key
 
@@ -35,7 +35,7 @@ _MAX_HEAL_DELAY_MS = 200.0
 _FINISH_TIMEOUT_MS = 120_000.0
 
 
-class _ThreeNodeClusterRegistry(ClusterRegistry):
+class _ThreeNodeGroupRegistry(SimGroupRegistry):
     """Creates three-node groups without random faults."""
 
     def draw_plan(self, random: Random, number: int, backup: GroupBackup | None) -> GroupPlan:
@@ -45,14 +45,14 @@ class _ThreeNodeClusterRegistry(ClusterRegistry):
 class InitialShardingSimulation(ShardedSimulation):
     """A store with two groups, whose only fault is the partition of the lagging nodes."""
 
-    registry_class = _ThreeNodeClusterRegistry
+    registry_class = _ThreeNodeGroupRegistry
 
     def _run_scenario(self) -> None:
         self.world.trace(f"seed {self.seed}")
         for group in self.groups:
             group.start()
         servers = [server for group in self.groups for server in group.servers.values()]
-        task = self._clusters.start_client_task(self._run_lagging_node_scenario())
+        task = self._registry.start_client_task(self._run_lagging_node_scenario())
         home = self.groups[0]
         home.run_until(_FINISH_TIMEOUT_MS, task.done, servers, error="the lists didn't succeed")
         task.result()
@@ -100,7 +100,9 @@ class InitialShardingSimulation(ShardedSimulation):
     async def _send_until_success(self, server: SimServer, method: str, path: str, value: str = "") -> Any:
         """Retry a request until it succeeds, and return the decoded JSON response."""
         while True:
-            is_unsharded_locally = server.node is not None and server.node.database.sharding.shards is None
+            is_unsharded_locally = (
+                server.node is not None and server.node.database.sharding.local_shard_state is None
+            )
             is_store_sharded = self.groups[0].is_in_sharded_store
             has_missed_sharding = is_unsharded_locally and is_store_sharded
             with suppress(RaftkvError):

@@ -4,7 +4,7 @@ Each ``SimGroup`` is a complete Raft cluster that serves some of the shards. Its
 API, and reach other groups through the real ``HttpGroupTransport``, over simulated sockets.
 
 Restoring a backup creates a new ``SimGroup`` with the same name and a new cluster id. The old one may keep
-running, so ``ClusterRegistry`` tracks which of them the clients use.
+running, so ``SimGroupRegistry`` tracks which of them the clients use.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from raftkv.errors import RaftkvError
 from raftkv.replica.pending import ReplicaLimits
 from raftkv.server.environment import FrontEnd
 from raftkv.server.sharding.group_transport import HttpGroupTransport
-from raftkv.sim.checks.reference import ReferenceChecker
+from raftkv.sim.checks.reference import ReferenceModelChecker
 from raftkv.sim.faults.swarm import draw_base_plan
 from raftkv.sim.node.rest import RestFrontEnd
 from raftkv.sim.node.server import SimServer
@@ -137,7 +137,7 @@ def _draw_group_plan(random: Random, group_number: int, backup: GroupBackup | No
     return GroupPlan(**inherited_fields, cluster_number=group_number)
 
 
-class ReplicaAgreementChecker(ReferenceChecker):
+class ReplicaAgreementChecker(ReferenceModelChecker):
     """Checks that replicas agree with each other, without using an independent model.
 
     When the first node applies a batch of commands, the checker applies it to its own state machine. Every
@@ -158,17 +158,17 @@ class ReplicaAgreementChecker(ReferenceChecker):
         return machine.store.revision, machine.checksum, machine.time_ms
 
     def check_batch_results(
-        self, position: int, time_ms: int, data: bytes, applied: ApplyResult | None
+        self, batch_index: int, time_ms: int, data: bytes, apply_result: ApplyResult | None
     ) -> None:
-        """Check a node's result, ``applied``, for the batch at ``position`` (counted from 0)."""
-        is_first_to_apply = position == len(self._batch_results)
+        """Check a node's result, ``apply_result``, for the batch at ``batch_index`` (counted from 0)."""
+        is_first_to_apply = batch_index == len(self._batch_results)
         if is_first_to_apply:
             self._batch_results.append(self.machine.apply(time_ms, data))
             self._state_summaries.append(self._summarize_state(self.machine))
             self._on_change()
-        if applied != self._batch_results[position]:
+        if apply_result != self._batch_results[batch_index]:
             raise InvariantViolation(
-                f"batch {position} gave {applied}, but {self._batch_results[position]} elsewhere"
+                f"batch {batch_index} gave {apply_result}, but {self._batch_results[batch_index]} elsewhere"
             )
 
     def check_machine(self, name: str, batch_count: int, machine: KvMachine) -> None:
@@ -196,10 +196,10 @@ class SimGroup(Simulation):
     # The root tokens that the nodes accept. If empty, the store requires no authentication.
     root_tokens: Sequence[str] = ()
 
-    def __init__(self, registry: ClusterRegistry, name: str, backup: GroupBackup | None = None) -> None:
+    def __init__(self, registry: SimGroupRegistry, name: str, backup: GroupBackup | None = None) -> None:
         group_number = len(registry.all_groups) + 1
         self.name = name
-        # The number in the nodes' host names. Set by ``ClusterRegistry.assign_addresses``.
+        # The number in the nodes' host names. Set by ``SimGroupRegistry.assign_host_names``.
         self.site = 0
         self._sockets = registry.sockets
         self._backup_chunks: list[bytes] = []
@@ -311,7 +311,7 @@ class SimGroup(Simulation):
         server.loop.spawn(request)
 
 
-class ClusterRegistry:
+class SimGroupRegistry:
     """Creates and tracks the groups of a run, and owns the simulated world and sockets that they share."""
 
     def __init__(
@@ -373,7 +373,7 @@ class ClusterRegistry:
         group = self.make_group(name, backup)
         self.all_groups.append(group)
         self.running_groups.append(group)
-        self.assign_addresses(group, site)
+        self.assign_host_names(group, site)
         return group
 
     def make_group(self, name: str, backup: GroupBackup | None) -> SimGroup:
@@ -384,7 +384,7 @@ class ClusterRegistry:
         """Draw the plan for the group with this ``number``. Subclasses can override this."""
         return _draw_group_plan(random, number, backup)
 
-    def assign_addresses(self, group: SimGroup, site: int | None = NEW_SITE) -> None:
+    def assign_host_names(self, group: SimGroup, site: int | None = NEW_SITE) -> None:
         """Give the group's nodes the host names ``s<site>-1``, ``s<site>-2``, ... from their next start."""
         self._last_site += 1
         group.site = self._last_site if site is None else site

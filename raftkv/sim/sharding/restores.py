@@ -14,7 +14,7 @@ from enum import Enum
 from functools import partial
 
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
-from raftkv.sim.sharding.group_clusters import NEW_SITE, ClusterRegistry, GroupBackup, SimGroup
+from raftkv.sim.sharding.group_clusters import NEW_SITE, GroupBackup, SimGroup, SimGroupRegistry
 from raftkv.state_machine.store.ring import SHARDS
 
 # The number of operator actions in a run is drawn from these.
@@ -46,7 +46,7 @@ class _Placement(Enum):
 class RestoreWorkload:
     """Takes backups throughout a run, and performs restores, cloning and relocations at random times."""
 
-    def __init__(self, clusters: ClusterRegistry, on_writes_lost: Callable[[bytes], None]) -> None:
+    def __init__(self, clusters: SimGroupRegistry, on_writes_lost: Callable[[bytes], None]) -> None:
         """Create the workload.
 
         ``on_writes_lost`` is called with the shards whose writes a restore loses, as one byte per shard (like
@@ -78,15 +78,15 @@ class RestoreWorkload:
             self._world.call_at(start_at_ms, partial(self._call_unless_stopped, action))
         self._on_backup_timer()
 
-    def on_state_change(self) -> None:
+    def on_state_machine_change(self) -> None:
         """Detect restored groups that have started serving. Called after every state machine change."""
         for group in [group for group in self.unconfirmed_groups if group.is_in_sharded_store]:
             self.unconfirmed_groups.remove(group)
             self._world.probes["group replaced"] += 1
             self._on_writes_lost(group.served_shard_flags)
 
-    def _record_event(self, description: str) -> None:
-        self._world.record_story_event("", description)
+    def _record_timeline_event(self, description: str) -> None:
+        self._world.record_timeline_event("", description)
 
     def _call_unless_stopped(self, action: Callable[[], None]) -> None:
         if not self.is_stopped:
@@ -126,7 +126,7 @@ class RestoreWorkload:
 
     def _restore_group(self, name: str, placement: _Placement) -> None:
         old_group = self._clusters.live_groups[name]
-        self._record_event(f"{name} is restored {placement.value}")
+        self._record_timeline_event(f"{name} is restored {placement.value}")
         self._on_writes_lost(
             old_group.served_shard_flags if old_group.is_in_sharded_store else _ALL_SHARD_FLAGS_CLEAR
         )
@@ -159,15 +159,15 @@ class RestoreWorkload:
         live_groups = self._clusters.live_groups
         if not live_groups[HOME_GROUP_NAME].is_in_sharded_store:
             return
-        self._record_event("a copy is restored")
+        self._record_timeline_event("a copy is restored")
         for name, group in live_groups.items():
             if group.is_in_sharded_store:
                 self.cloned_groups[name] = self._clusters.add_group(name, group.take_backup())
                 self.cloned_groups[name].start()
         for number in range(1, _CLONE_COMMAND_COUNT + 1):
-            self._world.call_later(number * _CLONE_COMMAND_INTERVAL_MS, self._confirm_or_rebalance_clone)
+            self._world.call_later(number * _CLONE_COMMAND_INTERVAL_MS, self._send_admin_command_to_clone)
 
-    def _confirm_or_rebalance_clone(self) -> None:
+    def _send_admin_command_to_clone(self) -> None:
         """Confirm the clone's restore, or rebalance its shards if it is already serving."""
         random = self._world.random
         home = self.cloned_groups[HOME_GROUP_NAME]
@@ -188,11 +188,11 @@ class RestoreWorkload:
         if self.unconfirmed_groups or not serving_groups:
             return
         group = self._world.random.choice(serving_groups)
-        self._record_event(f"{group.name} gets new addresses")
+        self._record_timeline_event(f"{group.name} gets new addresses")
         self._world.probes["group at new addresses"] += 1
         for server in group.servers.values():
             server.kill()
-        self._clusters.assign_addresses(group)
+        self._clusters.assign_host_names(group)
         for server in group.servers.values():
             server.start()
 

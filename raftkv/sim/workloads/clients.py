@@ -88,7 +88,7 @@ class ClientRequest:
 
     def __str__(self) -> str:
         if self.generated_command is not None:
-            return f"c{self.client} #{self.number} {self.generated_command.name}"
+            return f"c{self.client} #{self.number} {self.generated_command.operation_name}"
         kind = "delete" if self.value is None else "put"
         if self.is_read:
             kind = "get by lease" if self.by_lease else "get"
@@ -104,7 +104,7 @@ class KeyValueWorkload:
         self._world = context.world
         self._plan = context.plan
         # An independent model of the store, which knows the correct state at every revision.
-        self._reference = context.reference
+        self._reference = context.reference_checker
         # The requests in flight, by request number.
         self.pending: dict[int, ClientRequest] = {}
         self._request_count = 0
@@ -118,7 +118,7 @@ class KeyValueWorkload:
         self._mod_revisions: dict[bytes, int] = {}
         self._command_generator = CommandGenerator(context.world, context.plan)
         self._response_checker = ResponseChecker(
-            context.world, context.plan, context.reference, self._command_generator
+            context.world, context.plan, context.reference_checker, self._command_generator
         )
 
         # Maximum padding added to the values of plain puts.
@@ -171,16 +171,16 @@ class KeyValueWorkload:
             commit_index_at_start=len(self._context.safety_checker.committed),
             server=server,
             started_at_ms=self._world.now_ms,
-            timeout_at_ms=server.clock_ms + timeout_ms,
+            timeout_at_ms=server.monotonic_ms + timeout_ms,
             by_lease=is_read and plan.lease_read_fraction > 0 and random.random() < plan.lease_read_fraction,
         )
-        command = None if is_read else self._draw_write(request)
+        command = None if is_read else self._prepare_random_write(request)
         self._world.trace(f"{request} at {server.name}")
         node = server.node
         if node is None or not server.accepts_requests:
             self._finish_request(request, "not_applied")
             return request
-        if not node.is_as_fresh_as_claimed():
+        if not node.is_reported_freshness_valid():
             raise InvariantViolation(f"freshness: {server.name} claims to be more up to date than it is")
         self._check_bounded_staleness(server)
         self.pending[request.number] = request
@@ -215,7 +215,9 @@ class KeyValueWorkload:
         if revision > self._highest_acknowledged_revision:
             self._acknowledgments.append(_AcknowledgedRevision(self._world.now_ms, revision))
 
-    def _draw_write(self, request: ClientRequest) -> RequestCommand | IdempotentCommand | SequencedCommand:
+    def _prepare_random_write(
+        self, request: ClientRequest
+    ) -> RequestCommand | IdempotentCommand | SequencedCommand:
         """Return a random write command, and record in ``request`` what it writes."""
         random = self._world.random
         key = request.key
@@ -224,7 +226,7 @@ class KeyValueWorkload:
             generated = self._command_generator.draw_command(request.min_revision, self._mod_revisions)
             request.generated_command = generated
             request.value = generated.unique_value
-            return generated.data
+            return generated.payload
         condition = None
         if random.random() < self._plan.conditional_write_fraction:
             kind = random.choice(list(ConditionKind))
@@ -235,7 +237,7 @@ class KeyValueWorkload:
             return Delete(key, condition)
         size = random.randint(0, self.max_padding_bytes)
         padding = random.choice((bytes(size), random.randbytes(size), b"x" * size))
-        # The request number makes each value unique, which ``check_not_applied_writes_absent`` relies on.
+        # The request number makes each value unique, which ``check_rejected_writes_had_no_effect`` relies on.
         request.value = b"%d:" % request.number + padding
         return Put(key, request.value, condition=condition)
 
@@ -256,7 +258,7 @@ class KeyValueWorkload:
         if self.pending.pop(request.number, None) is None:
             raise InvariantViolation(f"{request} is answered twice")
         try:
-            late_ms = server.clock_ms - request.timeout_at_ms
+            late_ms = server.monotonic_ms - request.timeout_at_ms
             was_paused = server.resumed_at_ms >= request.started_at_ms
             if late_ms > MAX_LATE_MS and not was_paused:
                 raise InvariantViolation(f"answered {late_ms} ms after its timeout")
@@ -367,7 +369,7 @@ class KeyValueWorkload:
         is_late = elapsed_ms > self._plan.replica_limits.resend_ms
         self._world.probes["read confirmed late"] += int(is_late)
 
-    def check_not_applied_writes_absent(self) -> None:
+    def check_rejected_writes_had_no_effect(self) -> None:
         """Check, at the end of a run, that no value of a write reported as not applied was ever stored."""
         for request in self._not_applied_writes:
             if request.value is not None and self._reference.model.was_value_written(request.value):
@@ -381,7 +383,7 @@ class WatchWorkload:
         self._context = context
         self._servers = servers
         self._world = context.world
-        self._expected_history = context.reference.model_keys
+        self._expected_history = context.reference_checker.model_keys
 
         # The last revision that the client has seen, or None before its first poll.
         self._last_revision: int | None = None

@@ -44,7 +44,7 @@ class ReplicationConfirmationWorkload:
             return
         server = self._world.random.choice(servers)
         assert server.node is not None
-        deadline = (server.clock_ms + self._context.plan.request_timeout_ms) / 1000
+        deadline = (server.monotonic_ms + self._context.plan.request_timeout_ms) / 1000
         response = server.node.service.wait_for_members_to_apply(deadline)
         awaited_index = server.node.replica.last_applied
         response.add_done_callback(partial(self._on_response, awaited_index))

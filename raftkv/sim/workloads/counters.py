@@ -26,7 +26,7 @@ from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.commands.operations import Increment, Txn
 from raftkv.state_machine.commands.results import IncrementResult
-from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key
+from raftkv.state_machine.idempotency.numbered_keys import format_sequenced_key
 from raftkv.state_machine.store.ring import shard_of_key
 
 # Mean delay between a client's requests.
@@ -160,7 +160,7 @@ class CounterWorkload:
             # Cover both kinds of idempotency key: odd clients use "numbered keys", which the store tracks by
             # client id and sequence number, and even clients use opaque strings.
             if client % 2 == 1:
-                idempotency_key = format_numbered_key(
+                idempotency_key = format_sequenced_key(
                     f"{client:032x}", seq=sequence_number, low_watermark=sequence_number
                 )
             else:

@@ -21,7 +21,7 @@ from raftkv.consensus.types import (
     StorageWrite,
     Term,
 )
-from raftkv.storage.snapshot import snapshot_name
+from raftkv.storage.snapshot import snapshot_file_name
 from raftkv.storage.snapshot_files import QUARANTINE_SUFFIX
 
 # A node keeps its newest snapshot, and the previous one as a fallback.
@@ -59,7 +59,7 @@ class ExpectedDiskState:
     has_installed_snapshot: bool = False
     # Recovery can't use a snapshot below this index. For example, after installing a snapshot at 500, the log
     # continues at 501, so a gap separates it from older snapshots. Discarding the log has the same effect.
-    log_restart_index: Index = Index(0)
+    min_recovery_index: Index = Index(0)
     # Log segments up to this index may be gone, because they were compacted or discarded.
     removed_through_index: Index = Index(0)
 
@@ -68,7 +68,7 @@ class ExpectedDiskState:
     # The log and snapshots up to this index were discarded to free space, with no snapshot to replace them.
     discarded_through_index: Index = Index(0)
     # True from a discard until a new snapshot covers the discarded entries, or a startup succeeds.
-    has_discard_gap: bool = False
+    is_log_discarded: bool = False
 
     # -- disk replacement and corruption -------------------------------------------------------------------
 
@@ -123,7 +123,7 @@ class ExpectedDiskState:
         """Whether a repair is in progress, or the node has yet to regain the data that it lost."""
         return (
             self.needs_startup_repair
-            or self.has_discard_gap
+            or self.is_log_discarded
             or get_log_end(self.entries) < self.log_end_before_repair
         )
 
@@ -153,9 +153,9 @@ class ExpectedDiskState:
                 # The existing log survives if it contains the snapshot's last entry.
                 if not self.has_entry(installed_snapshot):
                     self.entries = self.committed_entries[: installed_snapshot.index]
-                self.log_restart_index = max(self.log_restart_index, installed_snapshot.index)
+                self.min_recovery_index = max(self.min_recovery_index, installed_snapshot.index)
                 self.has_installed_snapshot = True
-            if write.entries and self.has_discard_gap:
+            if write.entries and self.is_log_discarded:
                 raise InvariantViolation("durability: entries are written after a log that was discarded")
             if write.entries:
                 retained_count = write.entries[0].index - 1
@@ -169,7 +169,7 @@ class ExpectedDiskState:
             self.committed_entries,
             self.hard_state,
             list(self.entries),
-            log_restart_index=self.log_restart_index,
+            min_recovery_index=self.min_recovery_index,
         )
         state.record_durable_writes(self.in_flight_writes)
         return state
@@ -186,16 +186,16 @@ class ExpectedDiskState:
         return hard_state, entries
 
     def record_snapshot(self, meta: SnapshotMeta) -> None:
-        self.snapshot_names.add(snapshot_name(meta))
+        self.snapshot_names.add(snapshot_file_name(meta))
         self.newest_snapshot_index = max(self.newest_snapshot_index, meta.index)
         if meta.index >= self.discarded_through_index:
-            self.has_discard_gap = False
+            self.is_log_discarded = False
 
     def is_backed_by_snapshot(self, write: StorageWrite) -> bool:
         """Return whether the snapshot that ``write`` installs, if any, is covered by a durable snapshot."""
         return write.boundary is None or write.boundary.index <= self.newest_snapshot_index
 
-    def record_remaining_snapshots(
+    def record_snapshot_pruning(
         self, file_names: set[str], required_count: int = _RETAINED_SNAPSHOT_COUNT
     ) -> None:
         """Record that only ``file_names`` remain, which must include the newest ``required_count`` snapshots.
@@ -226,7 +226,7 @@ class ExpectedDiskState:
             for write in queued_writes
         )
         if is_installing_snapshot:
-            self.log_restart_index = max(self.log_restart_index, index)
+            self.min_recovery_index = max(self.min_recovery_index, index)
         recovery_start_index = self._oldest_usable_snapshot_index
         if index > max(recovery_start_index, self.discarded_through_index):
             raise InvariantViolation(
@@ -242,7 +242,7 @@ class ExpectedDiskState:
         """
         newest_names = sorted(self.snapshot_names)[-_RETAINED_SNAPSHOT_COUNT:]
         newest_indexes = [parse_snapshot_index(name) for name in newest_names]
-        return min((index for index in newest_indexes if index >= self.log_restart_index), default=Index(0))
+        return min((index for index in newest_indexes if index >= self.min_recovery_index), default=Index(0))
 
     def record_log_discard(self, index: Index) -> None:
         """Record that the log up to and including ``index`` is discarded for lack of disk space.
@@ -253,14 +253,14 @@ class ExpectedDiskState:
         if len(self.committed_entries) <= len(self.entries) and self.has_entry(self.committed_entries[-1]):
             raise InvariantViolation("durability: a log is discarded, although the majority may count on it")
         self.discarded_through_index = index
-        self.has_discard_gap = True
-        self.log_restart_index = max(self.log_restart_index, index)
+        self.is_log_discarded = True
+        self.min_recovery_index = max(self.min_recovery_index, index)
         self.removed_through_index = max(self.removed_through_index, index)
 
-    def is_recoverable(self, file_names: Sequence[str], corrupt_files: Sequence[str]) -> bool:
+    def can_start_without_repair(self, file_names: Sequence[str], corrupt_files: Sequence[str]) -> bool:
         """Return whether the files that aren't corrupt suffice for a startup without a repair."""
         installing_indexes = [write.boundary.index for write in self.in_flight_writes if write.boundary]
-        min_snapshot_index = max([self.log_restart_index, *installing_indexes])
+        min_snapshot_index = max([self.min_recovery_index, *installing_indexes])
         intact_snapshot_indexes = [
             parse_snapshot_index(name)
             for name in _select_snapshot_files(file_names)
@@ -278,7 +278,7 @@ class ExpectedDiskState:
         """
         self.snapshot_names.difference_update(corrupt_files)
         snapshot_indexes = [parse_snapshot_index(name) for name in _select_snapshot_files(file_names)]
-        self.log_restart_index = max([self.log_restart_index, *snapshot_indexes])
+        self.min_recovery_index = max([self.min_recovery_index, *snapshot_indexes])
 
     def record_successful_startup(
         self, file_names: Sequence[str], corrupt_files: Sequence[str], used_snapshot: SnapshotMeta | None
@@ -296,7 +296,7 @@ class ExpectedDiskState:
             )
         self.snapshot_names = set(_select_snapshot_files(file_names))
         self.needs_startup_repair = False
-        self.has_discard_gap = False
+        self.is_log_discarded = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -142,7 +142,7 @@ class Inode:
 
     def _grow_durable_to(self, size_bytes: int) -> None:
         """Append zeros to the data on disk if it is shorter than ``size_bytes``."""
-        self.durable.extend(_zeros(max(0, size_bytes - len(self.durable))))
+        self.durable.extend(_zero_bytes(max(0, size_bytes - len(self.durable))))
 
     def _truncate_randomly(self, random: Random, min_size: int) -> None:
         new_size = random.randint(min_size, max(min_size, len(self.durable)))
@@ -159,7 +159,7 @@ def split_into_sectors(start: int, end: int) -> list[tuple[int, int]]:
     return list(zip(starts, [*starts[1:], end], strict=True))
 
 
-def _zeros(count: int) -> bytes:
+def _zero_bytes(count: int) -> bytes:
     return bytes(count)
 
 
@@ -184,7 +184,7 @@ class SimAppendFile:
         files = self._files
         inode = self._inode
         # EIO if a failure was injected, ENOSPC if the disk is full, and otherwise 0.
-        error_number = files.consume_write_errno() or files.get_space_errno(len(data))
+        error_number = files.consume_write_errno() or files.errno_if_disk_full(len(data))
         if error_number:
             # A failed write may still write a prefix of the data.
             data = data[: files.random.randint(0, min(len(data), files.free_bytes))]
@@ -264,7 +264,7 @@ class SimFileLock:
         self._locked_paths = locked_paths
         self._path = path
 
-    def renew(self) -> None:
+    def reacquire_if_replaced(self) -> None:
         pass
 
     def release(self) -> None:
@@ -333,7 +333,7 @@ class SimFileSystem:
         self.has_lost_open_file = False
         inodes = {inode for directory in self._possible_directory_states() for inode in directory.values()}
         for inode in inodes:
-            inode.cached.extend(_zeros(inode.preallocated_bytes))
+            inode.cached.extend(_zero_bytes(inode.preallocated_bytes))
             inode.preallocated_bytes = 0
 
     def lose_power(self, mode: TornWriteMode) -> None:
@@ -507,7 +507,7 @@ class SimFileSystem:
     def _used_bytes(self) -> int:
         return sum(len(inode.cached) + inode.placeholder_bytes for inode in self._directory.values())
 
-    def get_space_errno(self, size_bytes: int) -> int:
+    def errno_if_disk_full(self, size_bytes: int) -> int:
         """Return ENOSPC if ``size_bytes`` don't fit on the disk, otherwise 0."""
         return errno.ENOSPC if self.is_space_limited and size_bytes > self.free_bytes else 0
 
@@ -588,7 +588,7 @@ class SimFileSystem:
         return max(len(inode.cached), inode.padded_size, inode.placeholder_bytes)
 
     def allocate(self, path: Path, size_bytes: int) -> None:
-        _raise_if_errno(self.consume_write_errno() or self.get_space_errno(size_bytes))
+        _raise_if_errno(self.consume_write_errno() or self.errno_if_disk_full(size_bytes))
         self._update_directory({**self._directory, path: Inode(placeholder_bytes=size_bytes)})
 
     def unlink(self, path: Path) -> None:

@@ -16,7 +16,7 @@ from functools import cache
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
 
-running_loop = events._get_running_loop
+get_running_loop_or_none = events._get_running_loop
 """The running event loop of this thread, or None."""
 
 set_running_loop = events._set_running_loop
@@ -50,10 +50,10 @@ def disable_coroutine_finalizers() -> None:
     if _has_known_gc_layout():
         coroutines = [tracked for tracked in gc.get_objects(0) if type(tracked) in _SUSPENDABLE_TYPES]
         for coroutine in coroutines:
-            _get_gc_header(coroutine).value |= _FINALIZED_BIT
+            _get_gc_flags_word(coroutine).value |= _FINALIZED_BIT
 
 
-def _get_gc_header(tracked: object) -> ctypes.c_size_t:
+def _get_gc_flags_word(tracked: object) -> ctypes.c_size_t:
     """Return the last word of the GC header, which immediately precedes the object in memory."""
     return ctypes.c_size_t.from_address(id(tracked) - ctypes.sizeof(ctypes.c_size_t))
 
@@ -78,5 +78,5 @@ def _has_known_gc_layout() -> bool:
     fresh = SelfResurrecting()
     # This instance is finalized immediately, and its ``__del__`` resurrects it into ``finalized``.
     SelfResurrecting()
-    flags = [_get_gc_header(instance).value & _FINALIZED_BIT for instance in (fresh, *finalized)]
+    flags = [_get_gc_flags_word(instance).value & _FINALIZED_BIT for instance in (fresh, *finalized)]
     return flags == [0, _FINALIZED_BIT]

@@ -21,7 +21,11 @@ from contextvars import Context, copy_context
 from functools import partial
 from typing import Any
 
-from raftkv.sim.world.internals import running_loop, set_running_loop, suppress_pending_task_warning
+from raftkv.sim.world.internals import (
+    get_running_loop_or_none,
+    set_running_loop,
+    suppress_pending_task_warning,
+)
 from raftkv.sim.world.world import SimWorld
 
 ITERATION_MS = 0.01
@@ -157,7 +161,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         """Start ``function`` as a task from outside the loop, like ``post_external_callback``."""
         self.post_external_callback(lambda: self.create_task(function()))
 
-    def call_later_off_loop(self, delay_s: float, callback: Callable[[], None]) -> None:
+    def call_later_in_simulated_thread(self, delay_s: float, callback: Callable[[], None]) -> None:
         """Run ``callback`` after ``delay_s``, as if in another thread of this process."""
 
         def run() -> None:
@@ -183,11 +187,11 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             except BaseException as raised:
                 error = raised
             elapsed_s = self._get_disk_wait_s() - waited_before_s
-            self.call_later_off_loop(
+            self.call_later_in_simulated_thread(
                 elapsed_s, lambda: self.post_external_callback(resolve_future, future, result, error)
             )
 
-        self.call_later_off_loop(ITERATION_MS / 1000, run)
+        self.call_later_in_simulated_thread(ITERATION_MS / 1000, run)
         return future
 
     def _schedule_iteration(self) -> None:
@@ -217,7 +221,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
         # Prevent callbacks in this iteration from starting another iteration.
         self._iteration_pending = True
-        previous_loop = running_loop()
+        previous_loop = get_running_loop_or_none()
         set_running_loop(self)
         try:
             for _ in range(len(ready)):
@@ -262,7 +266,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._closed = True
         self._iteration_pending = True
         self._deferred_until_resume.clear()
-        previous_loop = running_loop()
+        previous_loop = get_running_loop_or_none()
         set_running_loop(self)
         for task in self._tasks:
             if not task.done():
@@ -280,7 +284,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         return self._closed
 
     def is_running(self) -> bool:
-        return running_loop() is self
+        return get_running_loop_or_none() is self
 
     # -- other methods that asyncio requires ---------------------------------------------------------------
 

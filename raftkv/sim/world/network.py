@@ -223,11 +223,11 @@ class SimNetwork:
         self.world.trace(format_envelope(envelope))
 
         # Fast path: most messages are periodic. They are omitted from the probes, and from the run's
-        # human-readable account (``story_events``).
+        # human-readable account (``timeline_events``).
         if isinstance(envelope.message, _PERIODIC_MESSAGES):
             return
         if self.world.is_story_detailed:
-            self.world.story_events.append(to_story_event(envelope, self.world.now_ms))
+            self.world.timeline_events.append(to_story_event(envelope, self.world.now_ms))
         match envelope.message:
             case PreVoteReply(granted=False):
                 self.world.probes["PreVote refused"] += 1

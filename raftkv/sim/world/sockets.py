@@ -97,10 +97,10 @@ class SocketNetwork:
         self.proxy: ProxyConfig | None = None
 
         # Host -> the HTTP status with which a server other than raftkv responds while that host is down.
-        self.foreign_statuses: dict[str, str] = {}
+        self.non_raftkv_status_by_host: dict[str, str] = {}
 
         # The clients and backend hosts of the TCP load balancer.
-        self._balanced_clients: Container[str] = ()
+        self._load_balancer_clients: Container[str] = ()
         self._backends: Sequence[str] = ()
 
         # None disables these faults. A change also applies to existing connections.
@@ -117,7 +117,7 @@ class SocketNetwork:
         self.world.probes[f"data {kind} on a socket"] += 1
         return True
 
-    def draw_extra_delay_ms(self) -> float:
+    def draw_fault_delay_ms(self) -> float:
         """Return the extra delay that a "delayed" fault adds to a write, which is usually 0."""
         if self.faults is None or not self.should_inject_fault("delayed"):
             return 0.0
@@ -128,14 +128,14 @@ class SocketNetwork:
         self.partition_counts[host] -= 1
         blocked, self.blocked_pipes = self.blocked_pipes, {}
         for pipe in blocked:
-            self.world.call_later(self.draw_delay_ms(*pipe.hosts), pipe.deliver_due)
+            self.world.call_later(self.draw_delay_ms(*pipe.hosts), pipe.deliver_due_packets)
 
     def enable_load_balancer(self, clients: Container[str], backends: Sequence[str]) -> None:
         """Route each new connection from ``clients`` to a random backend that is listening.
 
         If no backend is listening, the load balancer accepts the connection and then closes it.
         """
-        self._balanced_clients = clients
+        self._load_balancer_clients = clients
         self._backends = backends
 
     def inject_foreign_responses(self, host: str, status: str) -> None:
@@ -155,7 +155,7 @@ class SocketNetwork:
         live_backends = [
             backend
             for backend in self._backends
-            if self._is_listening(backend) or backend in self.foreign_statuses
+            if self._is_listening(backend) or backend in self.non_raftkv_status_by_host
         ]
         return self.world.random.choice(live_backends or self._backends)
 
@@ -169,7 +169,7 @@ class SocketNetwork:
         self, loop: VirtualLoop, host: str, protocol: asyncio.Protocol
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
         """Connect to ``host`` like ``loop.create_connection``, or raise ``ConnectionRefusedError``."""
-        uses_load_balancer = loop.name in self._balanced_clients
+        uses_load_balancer = loop.name in self._load_balancer_clients
         if uses_load_balancer:
             host = self._pick_backend()
         to_server = _OneWayPipe(self, loop.name, host)
@@ -189,8 +189,8 @@ class SocketNetwork:
                 client_socket.peer = server_socket
                 server_socket.peer = client_socket
                 server_loop.post_external_callback(lambda: server_socket.attach_protocol(make_protocol()))
-            elif host in self.foreign_statuses:
-                response = _build_error_response(self.foreign_statuses[host])
+            elif host in self.non_raftkv_status_by_host:
+                response = _build_error_response(self.non_raftkv_status_by_host[host])
                 to_client.send(partial(client_socket.feed_data_and_eof, response))
             elif proxy is not None and proxy.idle_action == "answers":
                 response = _build_error_response("502 Bad Gateway")
@@ -237,9 +237,9 @@ class _OneWayPipe:
         world = self._network.world
         arrival_at_ms = world.now_ms + self._network.draw_delay_ms(*self.hosts) + extra_delay_ms
         self._queue.append(_Packet(arrival_at_ms, on_arrival))
-        world.call_at(arrival_at_ms, self.deliver_due)
+        world.call_at(arrival_at_ms, self.deliver_due_packets)
 
-    def deliver_due(self) -> None:
+    def deliver_due_packets(self) -> None:
         """Run the callbacks that are due, in order, unless either host is partitioned."""
         network = self._network
         queue = self._queue
@@ -271,16 +271,16 @@ class _SimSocket(asyncio.Transport):
         self._network = network
         self._world = network.world
         self._open_sockets = network.open_sockets
-        self._outgoing = outgoing
+        self._outgoing_pipe = outgoing
         self._protocol = asyncio.Protocol()
 
         # Received chunks that the protocol hasn't read yet, possibly including ``_EOF``.
         self._receive_buffer: deque[bytes] = deque()
         self._is_reading = True
         self._is_closing = False
-        # The remaining send window. Data that doesn't fit waits in ``_unsent`` until the peer reads.
+        # The remaining send window. Data that doesn't fit waits in ``_send_buffer`` until the peer reads.
         self._send_window_bytes = network.window_bytes
-        self._unsent = bytearray()
+        self._send_buffer = bytearray()
         self._must_send_eof = False
         self._is_writing_paused = False
         self.set_write_buffer_limits()
@@ -316,9 +316,9 @@ class _SimSocket(asyncio.Transport):
                 self._world.probes["upgrade removed by a proxy"] += 1
                 data = data.replace(_UPGRADE_HEADER, b"")
             self._written_at_ms = self._world.now_ms
-            self._unsent += data
+            self._send_buffer += data
             self._flush()
-            if len(self._unsent) > self._high_water_bytes and not self._is_writing_paused:
+            if len(self._send_buffer) > self._high_water_bytes and not self._is_writing_paused:
                 self._is_writing_paused = True
                 self._protocol.pause_writing()
 
@@ -333,19 +333,21 @@ class _SimSocket(asyncio.Transport):
         """Send as much as the window allows. Once all data is sent, carry out a pending close or EOF."""
         if self._is_closed:
             return
-        if size_bytes := min(len(self._unsent), self._send_window_bytes):
-            data = bytes(self._unsent[:size_bytes])
-            self._outgoing.send(partial(self._deliver_to_peer, data), self._network.draw_extra_delay_ms())
+        if size_bytes := min(len(self._send_buffer), self._send_window_bytes):
+            data = bytes(self._send_buffer[:size_bytes])
+            self._outgoing_pipe.send(
+                partial(self._deliver_to_peer, data), self._network.draw_fault_delay_ms()
+            )
             self._send_window_bytes -= size_bytes
-            del self._unsent[:size_bytes]
-        if self._unsent:
+            del self._send_buffer[:size_bytes]
+        if self._send_buffer:
             if self.peer is not None and self.peer._is_closed:
                 self._finish_close(ConnectionResetError(errno.ECONNRESET, "Connection reset by peer"))
         elif self._is_closing:
             self._finish_close(None)
         elif self._must_send_eof:
             self._must_send_eof = False
-            self._outgoing.send(partial(self._deliver_to_peer, _EOF))
+            self._outgoing_pipe.send(partial(self._deliver_to_peer, _EOF))
 
     def _grow_send_window(self, size_bytes: int) -> None:
         """Grow the send window after the peer has read ``size_bytes``, and retry sending."""
@@ -353,12 +355,16 @@ class _SimSocket(asyncio.Transport):
         self._wake_blocked_writer()
 
     def _wake_blocked_writer(self) -> None:
-        if self._unsent:
+        if self._send_buffer:
             self.loop.call_soon(self._on_writable)
 
     def _on_writable(self) -> None:
         self._flush()
-        if self._is_writing_paused and len(self._unsent) <= self._low_water_bytes and not self._is_closed:
+        if (
+            self._is_writing_paused
+            and len(self._send_buffer) <= self._low_water_bytes
+            and not self._is_closed
+        ):
             self._is_writing_paused = False
             self._protocol.resume_writing()
 
@@ -457,7 +463,7 @@ class _SimSocket(asyncio.Transport):
         self.loop.call_soon(self._drain_receive_buffer)
 
     def get_write_buffer_size(self) -> int:
-        return len(self._unsent)
+        return len(self._send_buffer)
 
     def get_write_buffer_limits(self) -> tuple[int, int]:
         return self._low_water_bytes, self._high_water_bytes
@@ -482,8 +488,8 @@ class _SimSocket(asyncio.Transport):
     def _finish_close(self, error: Exception | None) -> None:
         del self._open_sockets[self]
         self._is_closing = True
-        self._unsent.clear()
-        self._outgoing.send(partial(self._deliver_to_peer, _EOF))
+        self._send_buffer.clear()
+        self._outgoing_pipe.send(partial(self._deliver_to_peer, _EOF))
         self.loop.call_soon(lambda: self._protocol.connection_lost(error))
         if self.peer is not None:
             # If the peer still has data to send, it gets a connection reset.

@@ -19,7 +19,7 @@ LaneState = Literal["", "running", "paused", "down", "finished"]
 
 
 @dataclass(frozen=True, slots=True)
-class LogView:
+class NodeLogSummary:
     """A summary of a node's log: each entry's term, and how many entries the node knows are committed."""
 
     terms: tuple[int, ...]
@@ -43,7 +43,7 @@ class StoryEvent:
     text: str
 
     # The logs of all live nodes, if the story shows logs.
-    logs: Mapping[str, LogView] = field(default_factory=dict)
+    logs: Mapping[str, NodeLogSummary] = field(default_factory=dict)
 
     # The name of the protocol message, or "" if there is none.
     message: str = ""
@@ -54,7 +54,7 @@ class StoryEvent:
 
 
 @dataclass(slots=True)
-class Story:
+class RecordedTrace:
     """The recorded events (``steps``) and the result of one simulated run."""
 
     title: str = ""
@@ -63,8 +63,8 @@ class Story:
     lanes: list[str] = field(default_factory=list)
     steps: list[StoryEvent] = field(default_factory=list)
     # Each node's log at the start and at the end of the story. Empty if the story doesn't show logs.
-    first_logs: Mapping[str, LogView] = field(default_factory=dict)
-    last_logs: Mapping[str, LogView] = field(default_factory=dict)
+    first_logs: Mapping[str, NodeLogSummary] = field(default_factory=dict)
+    last_logs: Mapping[str, NodeLogSummary] = field(default_factory=dict)
 
     # The number of steps omitted as repetitions.
     omitted_steps: int = 0
@@ -74,12 +74,12 @@ class Story:
     end_ms: int = 0
 
 
-def encode_stories(stories: Iterable[Story]) -> str:
+def encode_traces(stories: Iterable[RecordedTrace]) -> str:
     """Encode ``stories`` as the contents of a trace file."""
     return json.dumps({"format": FORMAT, "stories": [asdict(story) for story in stories]}) + "\n"
 
 
-def decode_stories(data: bytes) -> list[Story]:
+def decode_traces(data: bytes) -> list[RecordedTrace]:
     """Decode a trace file, ignoring unknown fields. Raise ValueError if it is invalid."""
     try:
         document = json.loads(data)
@@ -92,12 +92,12 @@ def decode_stories(data: bytes) -> list[Story]:
         raise ValueError(f"a field has the wrong type: {error}") from None
 
 
-def _decode_story(fields: Any) -> Story:
+def _decode_story(fields: Any) -> RecordedTrace:
     lanes = [_require_type(lane, str) for lane in fields["lanes"]]
     steps = [_decode_event(step) for step in fields["steps"]]
     if unknown := {name for step in steps for name in (step.node, *step.others)} - {"", *lanes}:
         raise ValueError(f"there is no lane for {min(unknown)!r}")
-    return Story(
+    return RecordedTrace(
         title=_require_type(fields["title"], str),
         lanes=lanes,
         steps=steps,
@@ -119,9 +119,11 @@ def _decode_event(fields: Any) -> StoryEvent:
     )
 
 
-def _decode_logs(logs: Any) -> dict[str, LogView]:
+def _decode_logs(logs: Any) -> dict[str, NodeLogSummary]:
     return {
-        node: LogView(tuple(log["terms"]), _require_type(log["committed"], int), bool(log.get("leads")))
+        node: NodeLogSummary(
+            tuple(log["terms"]), _require_type(log["committed"], int), bool(log.get("leads"))
+        )
         for node, log in logs.items()
     }
 

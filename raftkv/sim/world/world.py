@@ -30,9 +30,9 @@ class SimWorld:
         self.executed_event_count = 0
 
         # The run's *story*: a step-by-step account for humans, which can be drawn as a diagram.
-        self.story_events: list[StoryEvent] = []
+        self.timeline_events: list[StoryEvent] = []
 
-        # Whether ``story_events`` also includes messages and commits.
+        # Whether ``timeline_events`` also includes messages and commits.
         self.is_story_detailed = False
 
         # Coverage counters: how often each rare situation has occurred (see ``probes.py``).
@@ -58,7 +58,7 @@ class SimWorld:
         """Add a timestamped line to the trace."""
         self._unhashed_lines.append(f"{self.now_ms:.3f} {line}\n")
 
-    def record_story_event(self, name: str, action: str, state: LaneState = "") -> None:
+    def record_timeline_event(self, name: str, action: str, state: LaneState = "") -> None:
         """Add the sentence "<name> <action>", such as "n1 is killed", to the trace and the story.
 
         ``name`` is "" if the event concerns no particular node. ``state`` is the node's new state, or "" if
@@ -66,7 +66,7 @@ class SimWorld:
         """
         text = f"{name} {action}".lstrip()
         self.trace(text)
-        self.story_events.append(StoryEvent(round(self.now_ms), name, text, state=state))
+        self.timeline_events.append(StoryEvent(round(self.now_ms), name, text, state=state))
 
     def fail(self, error: BaseException) -> None:
         """Drop all scheduled events, and make ``run`` raise the first error that was reported."""

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 from msgspec.structs import asdict, astuple, fields
 
-from raftkv.state_machine.commands.features import COMMAND_LEVELS, FEATURE_LEVEL, ORIGINAL_NAMES
+from raftkv.state_machine.commands.features import COMMAND_LEVELS, FEATURE_LEVEL, STABLE_NAMES_BY_CLASS
 
 
 class KeySpan(NamedTuple):
@@ -78,7 +78,7 @@ class CommandStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=
     def op(self) -> str:
         """The command's stable name in ``raftkv wal dump`` and in errors, such as ``delete_range``."""
         class_name = type(self).__name__
-        stable_name = ORIGINAL_NAMES.get(class_name, class_name)
+        stable_name = STABLE_NAMES_BY_CLASS.get(class_name, class_name)
         snake_case = "".join(f"_{char.lower()}" if char.isupper() else char for char in stable_name)
         return snake_case[1:]  # without the leading underscore
 

@@ -23,7 +23,7 @@ from raftkv.state_machine.commands.cost import DEFAULT_WORK_LIMIT
 from raftkv.state_machine.commands.etcd import EtcdCommand, EtcdImport
 from raftkv.state_machine.commands.operations import Delete, Operation, Put
 from raftkv.state_machine.commands.steps import ShardingStep
-from raftkv.state_machine.store.lease import MAX_CHOSEN_ID, MAX_TTL_MS, MIN_TTL_MS
+from raftkv.state_machine.store.lease import MAX_CLIENT_CHOSEN_ID, MAX_TTL_MS, MIN_TTL_MS
 
 BATCH_VERSION: Final = 3
 # Maximum range of sequence numbers from a client's oldest pending write to its newest.
@@ -43,7 +43,7 @@ class GrantLease(KeylessCommand, frozen=True, tag=12):
     ``lease`` is 0. The command doesn't access that key, so it has no key span.
     """
 
-    lease: Annotated[int, Meta(ge=0, le=MAX_CHOSEN_ID)]
+    lease: Annotated[int, Meta(ge=0, le=MAX_CLIENT_CHOSEN_ID)]
     ttl_ms: Annotated[int, Meta(ge=MIN_TTL_MS, le=MAX_TTL_MS)]
     key: bytes | None = None
 
@@ -199,7 +199,7 @@ Command = (
 )
 
 
-def is_unleased_write(command: Command) -> bool:
+def is_write_without_lease(command: Command) -> bool:
     """Return whether ``command`` is a delete, or a put without a lease or TTL. These need no work budget."""
     return type(command) is Delete or (type(command) is Put and not (command.lease or command.ttl_ms))
 
@@ -280,7 +280,7 @@ class BatchId(NamedTuple):
     low_watermark: int
 
 
-class LoggedBatch(Struct, array_like=True, forbid_unknown_fields=True):
+class LogEntryPayload(Struct, array_like=True, forbid_unknown_fields=True):
     """The payload of a log entry: commands, from any number of clients, that one node proposed together.
 
     ``node`` through ``low_watermark`` are the fields of its ``BatchId``. ``wall_ms`` is the wall-clock time
@@ -303,13 +303,13 @@ class LoggedBatch(Struct, array_like=True, forbid_unknown_fields=True):
         return BatchId(self.node, self.incarnation, self.seq, self.low_watermark)
 
 
-_batch_decoder = Decoder(LoggedBatch)
+_batch_decoder = Decoder(LogEntryPayload)
 
 
 def encode_batch(
     batch_id: BatchId, commands: Sequence[bytes], work_limit: int = DEFAULT_WORK_LIMIT, wall_ms: int = 0
 ) -> bytes:
-    """Encode a batch as a MessagePack array with the fields of ``LoggedBatch``.
+    """Encode a batch as a MessagePack array with the fields of ``LogEntryPayload``.
 
     ``wall_ms`` is omitted if it is 0 or out of range.
     """
@@ -317,7 +317,7 @@ def encode_batch(
     return _encode((BATCH_VERSION, *batch_id, work_limit, commands, *optional_fields))
 
 
-def decode_batch(data: bytes) -> LoggedBatch:
+def decode_batch(data: bytes) -> LogEntryPayload:
     """Decode a batch. Raises ``ValueError`` if ``data`` is malformed."""
     try:
         return _decode_or_raise_value_error(_batch_decoder, data)
@@ -335,7 +335,7 @@ class _BatchDedupSession:
     applied_seqs: set[int] = field(default_factory=set)
 
 
-class AppliedBatches:
+class BatchDeduplicator:
     """Detects duplicate batches in the log, so that none is applied twice.
 
     A node may have to submit a batch to several leaders, because it can't know whether an earlier leader

@@ -31,7 +31,7 @@ _OPERATORS: dict[int, Callable[[Any, Any], bool]] = {
 }
 
 
-def row_satisfies(row: bytes | None, compare: Compare) -> bool:
+def row_satisfies_comparison(row: bytes | None, compare: Compare) -> bool:
     """Return whether the comparison holds for one key. ``row`` is None if the key doesn't exist.
 
     For a missing key, all numeric targets are 0, and any comparison of the value is false.
@@ -41,7 +41,7 @@ def row_satisfies(row: bytes | None, compare: Compare) -> bool:
     return _OPERATORS[compare.relation](_TARGET_GETTERS[compare.target](row), compare.operand)
 
 
-def range_satisfies(
+def range_satisfies_comparison(
     pages: Iterable[list[tuple[bytes, bytes]]], compare: Compare, budget: WorkBudget
 ) -> Sliced[bool]:
     """Return whether the comparison holds for every row in a range, given as pages of ``(key, row)``.
@@ -77,4 +77,4 @@ def range_satisfies(
         yield from budget.maybe_yield(uncharged_steps=page_cost)
     budget.spend(rows_cost + values_cost)
     is_range_empty = rows_cost == 0
-    return row_satisfies(None, compare) if is_range_empty else True
+    return row_satisfies_comparison(None, compare) if is_range_empty else True

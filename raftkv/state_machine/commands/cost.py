@@ -24,7 +24,7 @@ from raftkv.state_machine.store.slices import SLICE_ROWS
 # Default for ``--work-budget``, in steps per command. A command this large delays later writes by seconds.
 DEFAULT_WORK_LIMIT = 3_000_000
 # A command of this many steps takes 5 to 15 ms, so other clients hardly notice it.
-SHORT_COMMAND_STEPS = 8_000
+SHORT_COMMAND_COST = 8_000
 
 # An unconditional put, get or delete of one key.
 PLAIN_OPERATION_COST = 4
@@ -125,14 +125,14 @@ def format_over_budget_message(work_limit: int, needed_steps: int = 0) -> str:
     )
 
 
-def postpone_threshold_steps(work_limit: int) -> int:
+def postponement_threshold_steps(work_limit: int) -> int:
     """Return the cost above which a log entry's remaining commands are postponed to a later entry.
 
     This lets other clients' writes overtake expensive commands. Some cheap commands are exempt
-    (``engine/machine.py``). The threshold is a quarter of ``SHORT_COMMAND_STEPS``, or of ``work_limit`` if
+    (``engine/machine.py``). The threshold is a quarter of ``SHORT_COMMAND_COST``, or of ``work_limit`` if
     that is smaller.
     """
-    return min(work_limit, SHORT_COMMAND_STEPS) // 4
+    return min(work_limit, SHORT_COMMAND_COST) // 4
 
 
 def max_keys_per_lease(work_limit: int) -> int:
@@ -141,7 +141,7 @@ def max_keys_per_lease(work_limit: int) -> int:
     When a lease expires or is revoked, all of its keys are deleted, regardless of the work limit at that
     time. This cap bounds that work in advance.
     """
-    return max(work_limit, SHORT_COMMAND_STEPS) // _STEPS_RESERVED_PER_LEASED_KEY
+    return max(work_limit, SHORT_COMMAND_COST) // _STEPS_RESERVED_PER_LEASED_KEY
 
 
 def max_deletable_keys(work_limit: int, *, with_leases: bool = False) -> int:

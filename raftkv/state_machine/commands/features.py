@@ -5,7 +5,7 @@ machine would ignore an unknown command, and its state would diverge from the ot
 command or changing a command's meaning requires raising ``FEATURE_LEVEL``.
 
 A cluster moves to a level once all members support it (``server/monitors/housekeeping.py``). Until then, no
-node proposes a command of that level (``KvMachine.check_supported``). A node stops if its log contains a
+node proposes a command of that level (``KvMachine.check_command_supported``). A node stops if its log contains a
 higher level than its release supports.
 """
 
@@ -19,7 +19,7 @@ OLDEST_LEVEL = 1
 FEATURE_LEVEL = 1
 
 # The structs that the first release understands. Never add to this list.
-_OLDEST_COMMANDS = """
+_FIRST_RELEASE_COMMANDS = """
     AbortMove ActivateShard BatchCommand BecomeHomeCluster BeginImport BeginSharding Claim Compact
     CompactImport Compare Condition ConfirmGroup CustomCommand Delete DeleteRange DropShard EtcdAlarm
     EtcdDelete EtcdEnvelope EtcdGrant EtcdImport EtcdLogin EtcdPut EtcdRange EtcdStart EtcdTxn FenceGroup
@@ -30,11 +30,11 @@ _OLDEST_COMMANDS = """
 """
 
 COMMAND_LEVELS: Mapping[str, int] = {
-    **dict.fromkeys(_OLDEST_COMMANDS.split(), OLDEST_LEVEL),
+    **dict.fromkeys(_FIRST_RELEASE_COMMANDS.split(), OLDEST_LEVEL),
 }
 """The level that introduced each ``CommandStruct``, by class name. Defining an unlisted subclass fails."""
 
-ORIGINAL_NAMES: Mapping[str, str] = {
+STABLE_NAMES_BY_CLASS: Mapping[str, str] = {
     "AbortMove": "Refuse",
     "ActivateShard": "Activate",
     "BatchCommand": "Batch",

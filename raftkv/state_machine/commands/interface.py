@@ -19,11 +19,11 @@ class ApplyResult:
 
     batch_id: BatchId
     # One result per command, or None if the batch was skipped as a duplicate or as obsolete (see
-    # ``AppliedBatches``).
+    # ``BatchDeduplicator``).
     results: Sequence[Any] | None
     # The batch's total cost in steps, the unit of work in ``cost.py``. Standalone puts and deletes without a
     # lease or TTL aren't counted.
-    total_steps: int = 0
+    total_cost_steps: int = 0
     # The steps of each command, keyed by its position in the batch. Zero-cost commands may be omitted.
     command_steps: dict[int, int] = field(default_factory=dict)
 
@@ -56,7 +56,7 @@ class StateMachine(Protocol):
     decode that single chunk in ``SnapshotRestorer.finish``.
     """
 
-    def check_supported(self, command: bytes) -> None:
+    def check_command_supported(self, command: bytes) -> None:
         """Raise ``UpgradeUnfinished`` unless all members are known to support ``command``."""
         ...
 

@@ -29,7 +29,7 @@ from raftkv.state_machine.store.store import prefix_end
 
 # Maximum nesting depth of transactions.
 MAX_DEPTH = 8
-MAX_INCREMENT_RESULT = (1 << 63) - 1
+MAX_INT64 = (1 << 63) - 1
 # Maximum number of keys that one ``GetRange`` returns.
 MAX_RANGE_KEYS = 10_000
 # The key names and the size limit that ``Claim`` uses. Its docstring has an example.

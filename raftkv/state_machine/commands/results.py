@@ -274,7 +274,7 @@ def pack_result(result: Result | tuple[Result, ...]) -> bytes:
     return _encode(result)
 
 
-def pack_for_retry(result: Result, revision: int) -> bytes:
+def pack_for_idempotency_cache(result: Result, revision: int) -> bytes:
     """Encode ``result`` for storage under an idempotency key.
 
     A result larger than ``MAX_STORED_RESULT_BYTES`` loses its details, so that a retry learns little more

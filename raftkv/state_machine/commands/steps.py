@@ -13,7 +13,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from raftkv.state_machine.commands.base import CommandStruct
-from raftkv.state_machine.store.lease import MAX_CHOSEN_ID, MAX_NATIVE_ID, MAX_TTL_MS
+from raftkv.state_machine.store.lease import MAX_CLIENT_CHOSEN_ID, MAX_NATIVE_ID, MAX_TTL_MS
 from raftkv.state_machine.store.ring import SHARDS
 
 # Maximum number of keys or leases that one ``SweepShard`` removes.
@@ -26,7 +26,7 @@ _TimeMs = Annotated[int, Meta(ge=0, le=1 << 48)]  # 9,000 years
 _Revision = Annotated[int, Meta(ge=0, le=1 << 62)]
 # A group skips ahead to this revision, so that it reuses no revision of a group that it replaces.
 # It also becomes the next lease id, so the limit on client-chosen lease ids applies.
-_StartRevision = Annotated[int, Meta(ge=0, le=MAX_CHOSEN_ID)]
+_StartRevision = Annotated[int, Meta(ge=0, le=MAX_CLIENT_CHOSEN_ID)]
 # Combines the id of an attempt to copy a shard with a position in that copy (``moves.make_chunk_number``).
 _ChunkNumber = Annotated[int, Meta(ge=0, le=1 << 62)]
 # Whether the lease was created implicitly for a key with a TTL, optionally paired with its user.

@@ -21,19 +21,19 @@ class StateMachineMismatch(ValueError):
     """A snapshot has a custom state machine but the node that loads it doesn't, or vice versa."""
 
 
-def is_custom_chunk(chunk: bytes) -> bool:
+def is_custom_state_chunk(chunk: bytes) -> bool:
     """Return whether ``chunk`` holds custom state. Only reliable up to the key-value store's first chunk."""
     # The tag follows the one-byte array header.
     return chunk.startswith(_PACKED_CHUNK_TAG, 1)
 
 
-def encode_custom_chunks(data: bytes, time_ms: int) -> Iterator[bytes]:
+def encode_custom_state_chunks(data: bytes, time_ms: int) -> Iterator[bytes]:
     for start in range(0, max(1, len(data)), _CHUNK_BYTES):
         payload = data[start : start + _CHUNK_BYTES]
         yield bytes(msgpack.packb((_CHUNK_TAG, time_ms, len(data) - start - len(payload), payload)))
 
 
-class CustomChunkDecoder:
+class CustomStateDecoder:
     """Decodes custom state chunks in order, and checks that none is missing."""
 
     def __init__(self) -> None:
@@ -49,7 +49,7 @@ class CustomChunkDecoder:
 
     def decode(self, chunk: bytes) -> bytes:
         """Return the payload of the next chunk. Raises ``ValueError`` if it is invalid or out of sequence."""
-        if self._remaining_bytes is None and not is_custom_chunk(chunk):
+        if self._remaining_bytes is None and not is_custom_state_chunk(chunk):
             raise StateMachineMismatch(
                 "the snapshot has no custom state machine, but this node has one. If the other members have "
                 "one too, replace the member that ran without it. Otherwise, start the node without it"

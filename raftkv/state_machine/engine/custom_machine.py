@@ -13,9 +13,9 @@ from typing import Protocol, cast
 from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.commands.results import CustomResult, MalformedResult, Result
 from raftkv.state_machine.engine.custom_chunks import (
-    CustomChunkDecoder,
-    encode_custom_chunks,
-    is_custom_chunk,
+    CustomStateDecoder,
+    encode_custom_state_chunks,
+    is_custom_state_chunk,
 )
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.snapshot import StateExporter, StateRestorer
@@ -145,7 +145,7 @@ class CompositeMachine(KvMachine):
         self._custom_time_ms = max(self._custom_time_ms, time_ms)
         return super().apply_in_slices(time_ms, data)
 
-    def _execute_custom(self, command: bytes) -> Result:
+    def _execute_custom_command(self, command: bytes) -> Result:
         return apply_custom_command(self.custom_machine, self._custom_time_ms, command)
 
     def export(self) -> StateExporter:
@@ -159,27 +159,27 @@ class CustomStateUnsupported(Exception):
     """The log or the snapshot belongs to a cluster with a custom state machine."""
 
 
-class KeysOnlyMachine(KvMachine):
+class KvOnlyMachine(KvMachine):
     """A state machine that refuses custom state, for tools that read a node's data.
 
     Raises ``CustomStateUnsupported`` on a custom command or snapshot, rather than silently dropping that
     state.
     """
 
-    def _execute_custom(self, command: bytes) -> Result:
+    def _execute_custom_command(self, command: bytes) -> Result:
         raise CustomStateUnsupported
 
     def create_restorer(self) -> StateRestorer[KvMachine]:
-        return _KeysOnlyRestorer(self._replace_state)
+        return _KvOnlyRestorer(self._replace_state)
 
 
-class _KeysOnlyRestorer(StateRestorer[KvMachine]):
+class _KvOnlyRestorer(StateRestorer[KvMachine]):
     """Raises ``CustomStateUnsupported`` if the snapshot starts with custom state."""
 
     _is_first_chunk = True
 
     def feed(self, chunk: bytes) -> None:
-        if self._is_first_chunk and is_custom_chunk(chunk):
+        if self._is_first_chunk and is_custom_state_chunk(chunk):
             raise CustomStateUnsupported
         # An exporter may produce empty chunks, which don't count.
         if chunk:
@@ -193,7 +193,7 @@ class _CompositeExporter(StateExporter):
     def __init__(self, machine: CompositeMachine) -> None:
         super().__init__(machine)
         try:
-            self._custom_chunks = encode_custom_chunks(
+            self._custom_chunks = encode_custom_state_chunks(
                 snapshot_custom_machine(machine.custom_machine), machine._custom_time_ms
             )
         except BaseException:
@@ -218,7 +218,7 @@ class _CompositeRestorer(StateRestorer[KvMachine]):
         super().__init__(install)
         self._custom_machine = custom_machine
         self._custom_payloads: list[bytes] = []
-        self._decoder = CustomChunkDecoder()
+        self._decoder = CustomStateDecoder()
 
     def feed(self, chunk: bytes) -> None:
         if chunk and not self._decoder.is_complete:

@@ -63,7 +63,7 @@ class ImportState:
     def is_running(self) -> bool:
         return self.phase in (ImportPhase.LOADING, ImportPhase.FOLLOWING)
 
-    def rejection_reason(self, command: Command) -> RejectionReason | None:
+    def get_rejection_reason(self, command: Command) -> RejectionReason | None:
         """Return why ``command`` must be rejected while an import is running, or None if it is allowed.
 
         Only the source etcd cluster may assign revisions, so only the import itself, housekeeping, logins,
@@ -71,7 +71,7 @@ class ImportState:
         """
         match command:
             case UserCommand():
-                return self.rejection_reason(command.command)
+                return self.get_rejection_reason(command.command)
             case (
                 RaiseFeatureLevel()
                 | Tick()
@@ -135,15 +135,15 @@ class EtcdState:
         # Keyed by token digest, least recently used first.
         self.logins = OrderedDict[bytes, EtcdLoginSession]()
 
-    def export_values(self) -> list[int]:
+    def to_snapshot_values(self) -> list[int]:
         """Return the import state and alarms as a flat list for a snapshot, or [] if there are none."""
         values = list(astuple(self.last_import))
         for member_id, alarm_type in self.alarms:
             values += (member_id, alarm_type)
         return values if any(values) else []
 
-    def restore_values(self, values: list[Any]) -> None:
-        """Restore the output of ``export_values``. Raises ``ValueError`` if it is invalid."""
+    def load_snapshot_values(self, values: list[Any]) -> None:
+        """Restore the output of ``to_snapshot_values``. Raises ``ValueError`` if it is invalid."""
         alarms_start = len(fields(ImportState))
         if len(values) < alarms_start or not all(type(value) is int for value in values):
             raise ValueError("invalid etcd API state")

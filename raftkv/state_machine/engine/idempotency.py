@@ -18,11 +18,11 @@ from raftkv.state_machine.commands.results import (
     RejectionCode,
     RejectionReason,
     Result,
-    pack_for_retry,
+    pack_for_idempotency_cache,
     pack_result,
 )
 from raftkv.state_machine.engine.state import MachineState
-from raftkv.state_machine.idempotency.numbered_keys import NumberedKey
+from raftkv.state_machine.idempotency.numbered_keys import SequencedKey
 from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.slices import Sliced
 from raftkv.state_machine.store.store import PlainWrite
@@ -31,7 +31,7 @@ from raftkv.state_machine.store.store import PlainWrite
 _FALLBACK_BATCH_SHARD = 0
 
 
-def execute_new_numbered_writes(
+def bulk_execute_sequenced_writes(
     state: MachineState,
     client_id: str,
     writes: Iterable[SequencedCommand],
@@ -43,10 +43,10 @@ def execute_new_numbered_writes(
     first write that is a retry or needs other special handling. Every write must wrap a put or delete that
     ``as_plain_write`` accepts.
     """
-    table = state.numbered_keys
+    table = state.client_sessions
     time_ms = state.time_ms
     shards = state.shards
-    placeholder_key = NumberedKey(client_id, 0, 0)
+    placeholder_key = SequencedKey(client_id, 0, 0)
     scoped_client_id = table.scope_key(state.current_user, placeholder_key).client
     new_writes = table.admit_writes_in_bulk(scoped_client_id, writes, time_ms)
     if not new_writes:
@@ -76,7 +76,7 @@ def as_plain_write(command: object) -> PlainWrite | None:
 
 def execute_once(
     state: MachineState,
-    idempotency_key: str | NumberedKey,
+    idempotency_key: str | SequencedKey,
     request_fingerprint: bytes,
     command: RequestCommand,
     execute: Callable[[RequestCommand], Sliced[Result]],
@@ -86,7 +86,7 @@ def execute_once(
     Like ``execute``, this is a generator that pauses between the slices of a long command.
     """
     # The two tables have the same methods, but different key types.
-    table: Any = state.idempotency_keys if isinstance(idempotency_key, str) else state.numbered_keys
+    table: Any = state.idempotency_keys if isinstance(idempotency_key, str) else state.client_sessions
     scoped_key = table.scope_key(state.current_user, idempotency_key)
     admission: StoredResult | RejectionReason | None = table.admit_write(scoped_key, state.time_ms)
     revision = state.store.revision
@@ -111,7 +111,7 @@ def execute_once(
             return previous_result
     result = yield from execute(command)
     if batch_shard is None:
-        packed = pack_for_retry(result, state.store.revision)
+        packed = pack_for_idempotency_cache(result, state.store.revision)
         table.add(scoped_key, StoredResult.for_command(state.time_ms, request_fingerprint, shard, packed))
     # Any result but a ``BatchResult`` means that none of the batch's operations ran, so nothing is stored.
     elif isinstance(result, BatchResult):

@@ -43,7 +43,7 @@ from raftkv.state_machine.commands.commands import (
     decode,
     decode_batch,
     encode_batch,
-    is_unleased_write,
+    is_write_without_lease,
 )
 from raftkv.state_machine.commands.cost import (
     DEFAULT_WORK_LIMIT,
@@ -52,7 +52,7 @@ from raftkv.state_machine.commands.cost import (
     BudgetExceeded,
     WorkBudget,
     format_over_budget_message,
-    postpone_threshold_steps,
+    postponement_threshold_steps,
     read_cost,
     revocation_cost,
 )
@@ -77,14 +77,18 @@ from raftkv.state_machine.commands.results import (
 )
 from raftkv.state_machine.engine.etcd import execution, importing
 from raftkv.state_machine.engine.etcd_state import ACCOUNTS_CHANGED_MARKER, ImportState
-from raftkv.state_machine.engine.idempotency import as_plain_write, execute_new_numbered_writes, execute_once
+from raftkv.state_machine.engine.idempotency import (
+    as_plain_write,
+    bulk_execute_sequenced_writes,
+    execute_once,
+)
 from raftkv.state_machine.engine.revision_times import RevisionTimeIndex
 from raftkv.state_machine.engine.sharding import moves
 from raftkv.state_machine.engine.shards import GroupShardState
 from raftkv.state_machine.engine.snapshot import StateExporter, StateRestorer
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.engine.txn import TxnExecutor, TxnFailed, make_no_such_lease_result
-from raftkv.state_machine.idempotency.numbered_keys import NumberedKey
+from raftkv.state_machine.idempotency.numbered_keys import SequencedKey
 from raftkv.state_machine.store.fair_share import NO_USER
 from raftkv.state_machine.store.ordered import Bucket
 from raftkv.state_machine.store.row import unpack_item
@@ -139,14 +143,14 @@ class KvMachine(MachineState):
         # Buckets of the old store after a snapshot was installed. They are freed incrementally.
         self._buckets_to_free: list[Bucket] = []
         # Decides which commands to reject: the running etcd import, or else the shard state, if any.
-        self._command_guard: GroupShardState | ImportState | None = None
+        self._command_filter: GroupShardState | ImportState | None = None
         # The current entry's cost limit per command, and its total cost so far.
         self._command_work_limit = 0
-        self._entry_steps = 0
+        self._entry_cost = 0
         # The cost of each command of the current entry, keyed by position.
-        self._command_steps: dict[int, int] = {}
+        self._command_costs: dict[int, int] = {}
 
-    def check_supported(self, command: bytes) -> None:
+    def check_command_supported(self, command: bytes) -> None:
         """Raise ``UpgradeUnfinished`` if an encoded command needs a feature level above the cluster's.
 
         The level never decreases, so a command that passes this check is still supported when it is applied.
@@ -194,8 +198,8 @@ class KvMachine(MachineState):
         if self._buckets_to_free:
             del self._buckets_to_free[-_BUCKETS_FREED_PER_ENTRY:]
         # Reset these first, because a snapshot install may have interrupted the previous entry.
-        self._entry_steps = 0
-        self._command_steps = {}
+        self._entry_cost = 0
+        self._command_costs = {}
         self.current_user = NO_USER
         is_new = self._record_batch_if_new(batch_id)
         self.revision_times.record(self.store.revision, entry.wall_ms)
@@ -203,9 +207,11 @@ class KvMachine(MachineState):
         self.timeline.advance(entry.wall_ms, time_ms)
         yield from self._advance_time_and_expire_leases(time_ms)
         if not is_new:
-            return ApplyResult(batch_id, None, self._entry_steps)
-        results = yield from self._execute_all([_decode_or_malformed(command) for command in entry.commands])
-        return ApplyResult(batch_id, results, self._entry_steps, self._command_steps)
+            return ApplyResult(batch_id, None, self._entry_cost)
+        results = yield from self._execute_commands(
+            [_decode_command_or_error(command) for command in entry.commands]
+        )
+        return ApplyResult(batch_id, results, self._entry_cost, self._command_costs)
 
     # -- snapshots -----------------------------------------------------------------------------------------
 
@@ -224,7 +230,7 @@ class KvMachine(MachineState):
         self.applied_batches = restored.applied_batches
         self.feature_level = restored.feature_level
         self.idempotency_keys = restored.idempotency_keys
-        self.numbered_keys = restored.numbered_keys
+        self.client_sessions = restored.client_sessions
         self.time_ms = restored.time_ms
         # Snapshots don't include logins, so carry them over.
         restored.etcd.logins = self.etcd.logins
@@ -232,8 +238,8 @@ class KvMachine(MachineState):
         self.timeline = restored.timeline
         self.revision_times.clear()
         moves.load_shard_state(self)
-        importing.sync_lease_pause_and_retention(self)
-        self._update_command_guard()
+        importing.reconcile_with_import_state(self)
+        self._update_command_filter()
         if self.history_listener is not None:
             self.history_listener.on_snapshot_installed()
         return self
@@ -255,12 +261,12 @@ class KvMachine(MachineState):
         self.store.history.free_compacted()
         while (
             self.leases.next_expiry_at_ms <= time_ms
-            and self._entry_steps < postpone_threshold_steps(self._command_work_limit) // 2
+            and self._entry_cost < postponement_threshold_steps(self._command_work_limit) // 2
         ):
             lease_id = self.leases.find_first_expired(time_ms)
             if lease_id is None:
                 return
-            self._entry_steps += OPERATION_COST
+            self._entry_cost += OPERATION_COST
             yield from self._delete_lease_and_keys(lease_id)
 
     def _delete_lease_and_keys(self, lease_id: int) -> Sliced[int]:
@@ -275,7 +281,7 @@ class KvMachine(MachineState):
             if deletions:
                 yield
             deletions.update(dict.fromkeys(keys))
-            self._entry_steps += revocation_cost(keys)
+            self._entry_cost += revocation_cost(keys)
         if deletions:
             yield from store.commit_in_slices(deletions)
             # No cleanup is needed for the lease that just lost its keys, because it is removed next.
@@ -283,13 +289,13 @@ class KvMachine(MachineState):
         self.leases.remove(lease_id)
         return len(deletions)
 
-    def _update_command_guard(self) -> None:
-        """Recompute ``_command_guard``, because an import or the shard state may have changed."""
-        self._command_guard = self.etcd.last_import if self.etcd.last_import.is_running else self.shards
+    def _update_command_filter(self) -> None:
+        """Recompute ``_command_filter``, because an import or the shard state may have changed."""
+        self._command_filter = self.etcd.last_import if self.etcd.last_import.is_running else self.shards
 
     # -- the main loop -------------------------------------------------------------------------------------
 
-    def _execute_all(
+    def _execute_commands(
         self, commands: _Commands, shared_budget: WorkBudget | None = None
     ) -> Sliced[list[Result]]:
         """Execute the commands of a log entry, or of a ``BatchCommand``, which passes its ``shared_budget``.
@@ -314,8 +320,8 @@ class KvMachine(MachineState):
                 unwrapped = command.command
                 self.current_user = command.user
 
-            guard = self._command_guard
-            rejection = None if guard is None else guard.rejection_reason(unwrapped)
+            guard = self._command_filter
+            rejection = None if guard is None else guard.get_rejection_reason(unwrapped)
             if rejection is not None:
                 results.append(self._build_rejection(*rejection))
                 continue
@@ -324,19 +330,19 @@ class KvMachine(MachineState):
                 results += self._apply_plain_writes(writes)
                 continue
             if type(unwrapped) is SequencedCommand:
-                bulk_results = self._try_execute_numbered_writes(unwrapped, commands, position)
+                bulk_results = self._try_bulk_execute_sequenced_writes(unwrapped, commands, position)
                 if bulk_results:
                     results += bulk_results
                     continue
 
-            if type(command) is UserCommand and is_unleased_write(unwrapped):
+            if type(command) is UserCommand and is_write_without_lease(unwrapped):
                 # Drop the wrapper, which would make this cheap write need a budget, and risk postponement.
                 command = unwrapped
-            cost_before = self._entry_steps
+            cost_before = self._entry_cost
             results.append((yield from self._execute_command(command, shared_budget)))
             is_top_level = shared_budget is None
-            if is_top_level and self._entry_steps > cost_before:
-                self._command_steps[position] = self._entry_steps - cost_before
+            if is_top_level and self._entry_cost > cost_before:
+                self._command_costs[position] = self._entry_cost - cost_before
         self.current_user = default_user
         return results
 
@@ -354,29 +360,29 @@ class KvMachine(MachineState):
             write = as_plain_write(command)
             if write is None or user != self.current_user:
                 break
-            guard = self._command_guard
-            if guard is not None and guard.rejection_reason(cast(Command, command)) is not None:
+            guard = self._command_filter
+            if guard is not None and guard.get_rejection_reason(cast(Command, command)) is not None:
                 break
             writes.append(write)
         return writes
 
-    def _try_execute_numbered_writes(
+    def _try_bulk_execute_sequenced_writes(
         self, first: SequencedCommand, commands: _Commands, start: int
     ) -> list[Result]:
         """Execute ``first``, at position ``start``, in bulk with its client's following plain writes.
 
         Return an empty list if ``first`` isn't eligible for this fast path.
         """
-        if as_plain_write(first.command) is None or self._must_postpone:
+        if as_plain_write(first.command) is None or self._is_entry_over_budget:
             return []
-        return execute_new_numbered_writes(
+        return bulk_execute_sequenced_writes(
             self,
             first.client,
-            self._iter_adjacent_numbered_writes(first, commands, start),
+            self._iter_adjacent_sequenced_writes(first, commands, start),
             self._apply_plain_writes,
         )
 
-    def _iter_adjacent_numbered_writes(
+    def _iter_adjacent_sequenced_writes(
         self, first: SequencedCommand, commands: _Commands, start: int
     ) -> Iterator[SequencedCommand]:
         """Yield ``first`` and its client's following writes. Lazy, because the caller stops at a retry."""
@@ -392,7 +398,10 @@ class KvMachine(MachineState):
                 return
             if command.client != first.client or user != self.current_user:
                 return
-            if self._command_guard is not None and self._command_guard.rejection_reason(command) is not None:
+            if (
+                self._command_filter is not None
+                and self._command_filter.get_rejection_reason(command) is not None
+            ):
                 return
             yield command
 
@@ -418,8 +427,8 @@ class KvMachine(MachineState):
 
     def _execute_command(self, command: Command, shared_budget: WorkBudget | None = None) -> Sliced[Result]:
         """Execute one command. ``shared_budget`` belongs to the enclosing ``BatchCommand``, if any."""
-        if isinstance(command, _PutOrDelete) and is_unleased_write(command):
-            result = self._apply_unleased_write(command)
+        if isinstance(command, _PutOrDelete) and is_write_without_lease(command):
+            result = self._apply_write_without_lease(command)
         elif shared_budget is None:
             result = yield from self._execute_or_postpone(command)
         else:
@@ -430,8 +439,8 @@ class KvMachine(MachineState):
         return result
 
     @property
-    def _must_postpone(self) -> bool:
-        return self._entry_steps > postpone_threshold_steps(self._command_work_limit)
+    def _is_entry_over_budget(self) -> bool:
+        return self._entry_cost > postponement_threshold_steps(self._command_work_limit)
 
     def _execute_or_postpone(self, command: Command) -> Sliced[Result]:
         """Execute a command with a fresh budget, or postpone it if the entry has already cost too much.
@@ -439,12 +448,12 @@ class KvMachine(MachineState):
         A ``KeepAlive`` isn't postponed, because its lease might expire. One that is wrapped with a user or an
         idempotency key isn't exempt, so nodes put keepalives first in an entry.
         """
-        if self._must_postpone and type(command) is not KeepAlive:
+        if self._is_entry_over_budget and type(command) is not KeepAlive:
             return PostponedResult(command)
         budget = WorkBudget(self._command_work_limit, self.store.rows_per_slice)
         result = yield from self._dispatch(command, budget)
-        self._entry_steps += self._command_work_limit - budget.remaining_steps
-        self._update_command_guard()
+        self._entry_cost += self._command_work_limit - budget.remaining_steps
+        self._update_command_filter()
         return result
 
     def _execute_with_shared_budget(self, command: Command, budget: WorkBudget) -> Sliced[Result]:
@@ -460,12 +469,12 @@ class KvMachine(MachineState):
                 return GetResult(unpack_item(row), self.store.revision)
         return (yield from self._dispatch(command, budget))
 
-    def _apply_unleased_write(self, command: Put | Delete) -> Result:
+    def _apply_write_without_lease(self, command: Put | Delete) -> Result:
         """Execute a single put or delete. It may have a condition, but no lease or TTL."""
         store = self.store
         key = command.key
-        if command.condition is not None and not command.condition.is_met(store.mod_revision(key)):
-            return ConditionNotMet(store.mod_revision(key), store.revision)
+        if command.condition is not None and not command.condition.is_met(store.get_mod_revision(key)):
+            return ConditionNotMet(store.get_mod_revision(key), store.revision)
         if isinstance(command, Delete):
             deleted = store.delete(key)
             return DeleteResult(int(deleted), store.revision)
@@ -487,12 +496,12 @@ class KvMachine(MachineState):
     def _dispatch(self, command: Command, budget: WorkBudget) -> Sliced[Result]:
         """Call the handler for the command's type."""
         if isinstance(command, EtcdEnvelope):
-            return (yield from self._execute_etcd(command, budget))
+            return (yield from self._execute_etcd_command(command, budget))
         if isinstance(command, _AtomicCommand):
             return (yield from self._execute_atomically(command, budget))
         match command:
             case SequencedCommand():
-                key: NumberedKey | str = NumberedKey(command.client, command.seq, command.low)
+                key: SequencedKey | str = SequencedKey(command.client, command.seq, command.low)
                 return (
                     yield from execute_once(
                         self, key, command.fingerprint, command.command, self._execute_command
@@ -524,17 +533,17 @@ class KvMachine(MachineState):
             case Compact() | TrimHistory():
                 return self._compact(command)
             case PurgeKeyHistory():
-                return self._purge(command.key, command.prefix)
+                return self._purge_key_history(command.key, command.prefix)
             case RaiseFeatureLevel():
-                return self._raise_feature_level(command.level)
+                return self._upgrade_feature_level(command.level)
             case ShardingCommand():
-                return moves.execute(self, command.home, command.step)
+                return moves.execute_sharding_step(self, command.home, command.step)
             case CustomCommand():
-                return self._execute_custom(command.data)
+                return self._execute_custom_command(command.data)
             case _:
                 assert_never(command)
 
-    def _execute_custom(self, command: bytes) -> Result:
+    def _execute_custom_command(self, command: bytes) -> Result:
         """Reject a custom command. ``CompositeMachine`` overrides this method to execute it."""
         self.has_skipped_custom_command = True
         return MalformedResult("this node has no custom state machine")
@@ -551,7 +560,7 @@ class KvMachine(MachineState):
             budget.spend(PLAIN_OPERATION_COST * len(commands))
         except BudgetExceeded:
             return self._build_over_budget_rejection()
-        results = yield from self._execute_all(commands, budget)
+        results = yield from self._execute_commands(commands, budget)
         return BatchResult(tuple(results), self.store.revision)
 
     def _revoke_lease(self, lease_id: int) -> Sliced[Result]:
@@ -560,7 +569,7 @@ class KvMachine(MachineState):
         deleted_count = yield from self._delete_lease_and_keys(lease_id)
         return RevokeResult(deleted_count, self.store.revision)
 
-    def _raise_feature_level(self, level: int) -> Result:
+    def _upgrade_feature_level(self, level: int) -> Result:
         # Stop the node: later entries may contain commands that this release would skip, which would make its
         # state diverge.
         if level > FEATURE_LEVEL:
@@ -573,7 +582,7 @@ class KvMachine(MachineState):
         self.feature_level = max(self.feature_level, level)
         return EmptyResult(self.store.revision)
 
-    def _execute_etcd(self, command: EtcdEnvelope, budget: WorkBudget) -> Sliced[Result]:
+    def _execute_etcd_command(self, command: EtcdEnvelope, budget: WorkBudget) -> Sliced[Result]:
         try:
             return (yield from execution.execute(self, command.command, budget))
         except TxnFailed as failure:
@@ -632,7 +641,7 @@ class KvMachine(MachineState):
             self.timeline.compacted_revision = max(self.timeline.compacted_revision, command.revision)
         return CompactResult(history.compacted_revision, current_revision)
 
-    def _purge(self, key: bytes, prefix: bytes) -> Result:
+    def _purge_key_history(self, key: bytes, prefix: bytes) -> Result:
         """Discard all in-memory history, and have the listener erase the keys' old versions from disk."""
         self.store.history.compact(self.store.revision)
         # Each purge gets its own revision, so that readers of the history can detect it by a change of
@@ -647,7 +656,7 @@ class KvMachine(MachineState):
         return RejectedResult(code, detail, self.store.revision)
 
 
-def _decode_or_malformed(command: memoryview) -> Command | MalformedResult:
+def _decode_command_or_error(command: memoryview) -> Command | MalformedResult:
     try:
         return decode(command)
     except ValueError as error:

@@ -50,7 +50,7 @@ class TxnOverlay:
             if self._store.get_row(key) is None:
                 del self.rows[key]
 
-    def count(self, start: bytes, end: bytes | None) -> Sliced[int]:
+    def count_keys(self, start: bytes, end: bytes | None) -> Sliced[int]:
         """Count the keys in a range. This scans every change, and yields so as not to block the node."""
         store = self._store
         count = store.count(start, end)

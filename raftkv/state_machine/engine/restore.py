@@ -25,14 +25,14 @@ import msgpack
 
 from raftkv.base.revision_time import revision_from_time
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
-from raftkv.state_machine.engine.custom_chunks import is_custom_chunk
+from raftkv.state_machine.engine.custom_chunks import is_custom_state_chunk
 from raftkv.state_machine.engine.snapshot import (
     TARGET_CHUNK_VALUES,
     VERSION_WITHOUT_ETCD,
     decode_state_header,
     unpack_chunk,
 )
-from raftkv.state_machine.store.lease import MAX_CHOSEN_ID
+from raftkv.state_machine.store.lease import MAX_CLIENT_CHOSEN_ID
 from raftkv.state_machine.store.row import MAX_REVISION
 
 # The number of revisions to skip if the clock-based revision isn't ahead of the known revision.
@@ -63,7 +63,7 @@ def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Itera
     validated here; use ``snapshot.SnapshotChecker`` for that.
     """
     remaining_chunks = filter(None, chunks)  # skip empty chunks
-    while is_custom_chunk(chunk := next(remaining_chunks, b"")):
+    while is_custom_state_chunk(chunk := next(remaining_chunks, b"")):
         yield chunk
     # The first chunk after the custom state is the header.
     old_header = decode_state_header(chunk)
@@ -71,8 +71,8 @@ def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Itera
     skipped_revisions = revision - old_header.revision
     if revision > MAX_REVISION:
         raise ValueError(f"revision {old_header.revision} can't be raised by {skipped_revisions}")
-    # Cap the skip at ``MAX_CHOSEN_ID``, which leaves plenty of ids for future leases.
-    next_lease_after_skip = min(old_header.next_lease_id + skipped_revisions, MAX_CHOSEN_ID)
+    # Cap the skip at ``MAX_CLIENT_CHOSEN_ID``, which leaves plenty of ids for future leases.
+    next_lease_after_skip = min(old_header.next_lease_id + skipped_revisions, MAX_CLIENT_CHOSEN_ID)
     new_header = old_header._replace(
         version=VERSION_WITHOUT_ETCD,
         feature_level=FEATURE_LEVEL,
@@ -80,7 +80,7 @@ def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Itera
         compacted_revision=revision,
         restored_revision=revision,
         next_lease_id=max(1, old_header.next_lease_id, next_lease_after_skip),
-        session_count=0,
+        node_session_count=0,
         change_count=0,
         # The checksum of the history starts over.
         checksum=0,
@@ -89,7 +89,7 @@ def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Itera
 
     # Drop the etcd state, if any, and the sessions. The etcd state and each session occupy one chunk.
     etcd_chunk_count = 0 if old_header.version == VERSION_WITHOUT_ETCD else 1
-    _skip_chunks(islice(remaining_chunks, etcd_chunk_count + old_header.session_count))
+    _skip_chunks(islice(remaining_chunks, etcd_chunk_count + old_header.node_session_count))
 
     # Keep the leases, and the results stored for retries: one record for each idempotency key, and one for
     # each client that numbers its requests instead.

@@ -35,11 +35,11 @@ from raftkv.state_machine.store.locks import (
     to_ordinary_key_range,
 )
 from raftkv.state_machine.store.ring import SHARDS, extract_hash_tag, shard_of_key
-from raftkv.state_machine.store.row import FIRST_KEY, format_stored_key, to_client_key
+from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, format_stored_key, to_client_key
 from raftkv.state_machine.store.store import prefix_end
 
 # The shard state is stored under this reserved key, so that snapshots and backups include it.
-STATE_KEY = b"\x00shards/held"
+GROUP_STATE_KEY = b"\x00shards/held"
 # Error messages truncate keys to this length.
 _MAX_QUOTED_KEY_CHARS = 100
 
@@ -62,7 +62,7 @@ class ShardStage(IntEnum):
 _STAGES_BY_VALUE = tuple(ShardStage)
 
 
-class GroupStatus(IntEnum):
+class GroupMembershipStatus(IntEnum):
     """The status of a group in its sharded store. The values are persisted, so don't change them."""
 
     # The group has joined or was restored, and the home cluster has not confirmed it yet.
@@ -81,7 +81,7 @@ class LocalShardState(NamedTuple):
     # The epoch of the shard's last move that this group took part in.
     epoch: int = 0
     # The previous owner's revision when the shard left that group.
-    left_previous_owner_revision: int = 0
+    previous_owner_last_revision: int = 0
     # This group's revision when the shard arrived.
     arrival_revision: int = 0
     # Whether the group may hold keys of this shard, apart from those still being copied to it. After a
@@ -100,7 +100,7 @@ class LocalShardState(NamedTuple):
         return self.stage in (ShardStage.SERVING, ShardStage.FROZEN)
 
 
-def apply_move_step(
+def compute_next_shard_state(
     shard_state: LocalShardState, step: type[steps.MoveStep], epoch: int
 ) -> LocalShardState | None:
     """Return the shard's state after ``step`` of move ``epoch``, or None if the transition isn't allowed.
@@ -160,10 +160,10 @@ class GroupMembership(NamedTuple):
     # The home cluster's id, which changes when that cluster is restored from a backup. Move steps must carry
     # this id. It is "" after this group is restored, until the group is given one again.
     home_incarnation: str
-    status: GroupStatus
+    status: GroupMembershipStatus
     # Lease ids from this value onward encode their shard, as the id modulo ``SHARDS``.
     first_sharded_lease_id: int = 0
-    # ``Store.restored_revision`` when ``home_incarnation`` was set. A mismatch reveals a later restore.
+    # ``Store.restored_revision`` when ``home_cluster_id`` was set. A mismatch reveals a later restore.
     restored_revision: int = 0
     # The revision at which this record last changed. Used to reject steps meant for an earlier state.
     changed_revision: int = 0
@@ -177,7 +177,7 @@ class GroupShardState:
     """
 
     def __init__(self, membership: GroupMembership, local_shards: Sequence[LocalShardState]) -> None:
-        # Modify only through ``set_shard``, which keeps ``_encoded_shards`` and ``served_shard_flags`` in
+        # Modify only through ``set_shard_state``, which keeps ``_encoded_shards`` and ``served_shard_flags`` in
         # sync.
         self.local_shards = list(local_shards)
         self._encoded_shards = [msgpack.packb(shard_state) for shard_state in local_shards]
@@ -187,16 +187,16 @@ class GroupShardState:
         self.membership = membership
         self.group_name = membership.name
         self.first_sharded_lease_id = membership.first_sharded_lease_id
-        self.is_member = membership.status is GroupStatus.MEMBER
+        self.is_member = membership.status is GroupMembershipStatus.MEMBER
         self.served_shard_flags = bytes(
             self.is_member and shard_state.stage is ShardStage.SERVING for shard_state in self.local_shards
         )
 
-    def accepts_steps_from(self, home_incarnation: str) -> bool:
+    def accepts_move_steps_from(self, home_incarnation: str) -> bool:
         """Return whether the home cluster with this id may move this group's shards."""
         return self.is_member and self.membership.home_incarnation == home_incarnation
 
-    def set_shard(self, shard: int, shard_state: LocalShardState) -> None:
+    def set_shard_state(self, shard: int, shard_state: LocalShardState) -> None:
         self.local_shards[shard] = shard_state
         self._encoded_shards[shard] = msgpack.packb(shard_state)
         is_serving = self.is_member and shard_state.stage is ShardStage.SERVING
@@ -222,9 +222,9 @@ class GroupShardState:
         membership = GroupMembership(*membership_fields)
         if membership.restored_revision == restored_revision:
             # msgpack decodes the enum as a plain int.
-            membership = membership._replace(status=GroupStatus(membership.status))
+            membership = membership._replace(status=GroupMembershipStatus(membership.status))
         else:
-            membership = membership._replace(home_incarnation="", status=GroupStatus.WAITING)
+            membership = membership._replace(home_incarnation="", status=GroupMembershipStatus.WAITING)
         return GroupShardState(
             membership, [LocalShardState(_STAGES_BY_VALUE[stage], *rest) for stage, *rest in shard_fields]
         )
@@ -235,7 +235,7 @@ class GroupShardState:
 
     # -- mapping commands to shards ------------------------------------------------------------------------
 
-    def rejection_reason(
+    def get_rejection_reason(
         self, command: Command, *, has_idempotency_key: bool = False
     ) -> RejectionReason | None:
         """Return why this group can't execute ``command``, or None if sharding doesn't prevent it.
@@ -254,9 +254,9 @@ class GroupShardState:
                 # Each command of the batch is checked separately.
                 return None
             case UserCommand():
-                return self.rejection_reason(command.command)
+                return self.get_rejection_reason(command.command)
             case IdempotentCommand() | SequencedCommand():
-                return self.rejection_reason(command.command, has_idempotency_key=True)
+                return self.get_rejection_reason(command.command, has_idempotency_key=True)
         try:
             shard = self.shard_of_command(command)
         except CrossShardError as error:
@@ -323,7 +323,7 @@ class GroupShardState:
         99 is None, because it predates the move.
         """
         shard_state = self.local_shards[shard]
-        if revision < shard_state.left_previous_owner_revision:
+        if revision < shard_state.previous_owner_last_revision:
             return None
         return max(revision, shard_state.arrival_revision)
 
@@ -335,9 +335,9 @@ class GroupShardState:
 
     def format_non_member_reason(self) -> str:
         """Return a message that explains why this group isn't a member, and what to do about it."""
-        if self.membership.status == GroupStatus.REMOVED:
+        if self.membership.status == GroupMembershipStatus.REMOVED:
             return f"group {self.group_name} was removed from the store. Use the nodes of another group"
-        if self.membership.status == GroupStatus.REPLACED:
+        if self.membership.status == GroupMembershipStatus.REPLACED:
             return (
                 f"this cluster was group {self.group_name}, and a restored one has replaced it. Use the "
                 "nodes of that one, and stop these"
@@ -368,7 +368,7 @@ def _make_cross_shard_keys_error(first_key: bytes, second_key: bytes) -> CrossSh
 
 
 def _make_cross_shard_range_error(start: bytes) -> CrossShardError:
-    name = repr("" if start == FIRST_KEY else format_stored_key(start))[:_MAX_QUOTED_KEY_CHARS]
+    name = repr("" if start == FIRST_CLIENT_KEY else format_stored_key(start))[:_MAX_QUOTED_KEY_CHARS]
     return CrossShardError(
         f"the keys from {name} on are in different shards. Use a prefix with a tag, such as {{user:7}}/, or "
         "list the keys and handle them one by one"
@@ -387,7 +387,7 @@ def shard_of_range(start: bytes, end: bytes | None) -> int | None:
     # range of such keys to a range of names.
     routing_range = to_ordinary_key_range(start, end)
     if routing_range is None:
-        if _is_internal_range(start, end):
+        if _is_unsharded_range(start, end):
             return None
         raise _make_cross_shard_range_error(start)
 
@@ -410,10 +410,10 @@ def shard_of_range(start: bytes, end: bytes | None) -> int | None:
     raise _make_cross_shard_range_error(start)
 
 
-def _is_internal_range(start: bytes, end: bytes | None) -> bool:
+def _is_unsharded_range(start: bytes, end: bytes | None) -> bool:
     """Return whether a range that starts at a reserved key belongs to no shard, unlike a lock's keys."""
     is_single_key = end == start + b"\0"
-    # Reserved keys begin with NUL, and sort below ``FIRST_KEY``.
+    # Reserved keys begin with NUL, and sort below ``FIRST_CLIENT_KEY``.
     starts_at_unsharded_key = start[:1] == b"\0" and not start.startswith((LOCK, ELECTION, SERVICE))
-    ends_before_client_keys = end is not None and end <= FIRST_KEY
+    ends_before_client_keys = end is not None and end <= FIRST_CLIENT_KEY
     return is_single_key or (starts_at_unsharded_key and ends_before_client_keys)

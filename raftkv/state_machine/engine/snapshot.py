@@ -20,9 +20,9 @@ import msgpack
 
 from raftkv.state_machine.commands.features import FEATURE_LEVEL, OLDEST_LEVEL
 from raftkv.state_machine.engine.custom_chunks import (
-    CustomChunkDecoder,
+    CustomStateDecoder,
     StateMachineMismatch,
-    is_custom_chunk,
+    is_custom_state_chunk,
 )
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.engine.timeline import Timeline
@@ -30,10 +30,10 @@ from raftkv.state_machine.idempotency.numbered_keys import pack_client_session, 
 from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.history import ChangeHistory
 from raftkv.state_machine.store.lease import (
-    MAX_CHOSEN_ID,
+    MAX_CLIENT_CHOSEN_ID,
     MAX_ID,
-    MAX_TIME_MS,
-    PAUSED_WITHOUT_SHARD_MS,
+    MAX_UNPAUSED_TIME_MS,
+    PAUSED_UNSHARDED_EXPIRY_MS,
     Lease,
 )
 from raftkv.state_machine.store.row import MAX_REVISION, check_row, has_lease, unpack_lease_id
@@ -45,11 +45,11 @@ VERSION_WITHOUT_ETCD = 3
 
 # The sections in snapshot order, each with the layout of its records. The names appear in error messages.
 
-# ``StateHeader``, followed by ``Timeline.export_values``.
+# ``StateHeader``, followed by ``Timeline.to_snapshot_values``.
 _HEADER_SECTION = "header"
-# ``EtcdState.export_values``. Omitted if empty.
+# ``EtcdState.to_snapshot_values``. Omitted if empty.
 _ETCD_SECTION = "etcd API records"
-# (node, incarnation, low_watermark, applied_seqs), one per chunk, sorted by node. ``AppliedBatches`` uses
+# (node, incarnation, low_watermark, applied_seqs), one per chunk, sorted by node. ``BatchDeduplicator`` uses
 # these to detect duplicate log entries. ``applied_seqs`` holds sorted, 8-byte little-endian numbers.
 _NODE_SESSIONS_SECTION = "sessions"
 # (id, ttl_ms, expires_at_ms, origin), sorted by id. ``origin`` says how and by whom the lease was created.
@@ -83,7 +83,7 @@ _MAX_HISTORY_CHUNK_VALUES = TARGET_CHUNK_VALUES * 2
 # Written in place of a change's old row, if that equals the new row of the key's previous change.
 _SAME_AS_PREVIOUS_ROW = False
 
-Machine = TypeVar("Machine")
+MachineT = TypeVar("MachineT")
 
 
 class StateHeader(NamedTuple):
@@ -92,7 +92,7 @@ class StateHeader(NamedTuple):
     version: int
     revision: int
     key_count: int
-    session_count: int
+    node_session_count: int
     # Identifies the commands that all members support.
     feature_level: int
     time_ms: int
@@ -131,13 +131,13 @@ class StateExporter(Iterator[bytes]):
         self.revision = self._store_snapshot.revision
         self.key_count = self._store_snapshot.key_count
         node_session_chunks = machine.applied_batches.export_rows()
-        etcd_values = machine.etcd.export_values()
-        header_fields, table_and_history_chunks = _export_metadata(machine, machine.store.history)
+        etcd_values = machine.etcd.to_snapshot_values()
+        header_fields, table_and_history_chunks = _export_tables_and_history(machine, machine.store.history)
         version = VERSION if etcd_values else VERSION_WITHOUT_ETCD
         header = list(
             StateHeader(version, self.revision, self.key_count, len(node_session_chunks), **header_fields)
         )
-        header += machine.timeline.export_values()
+        header += machine.timeline.to_snapshot_values()
         etcd_chunks = [etcd_values] if etcd_values else []
         self._metadata_chunks: Iterator[list[Any]] = chain(
             [header], etcd_chunks, node_session_chunks, table_and_history_chunks
@@ -167,14 +167,14 @@ class StateExporter(Iterator[bytes]):
         self._store.release_snapshot(self._store_snapshot)
 
 
-def _export_metadata(
+def _export_tables_and_history(
     machine: MachineState, history: ChangeHistory
 ) -> tuple[dict[str, int], Iterator[list[Any]]]:
     """Return header fields, and the chunks for the leases, idempotency keys, clients and history."""
     leases = machine.leases.iter_snapshot()
     idempotency_keys = machine.idempotency_keys.export_results()
     history_blocks = history.export_blocks()
-    client_sessions = machine.numbered_keys.export_sessions()
+    client_sessions = machine.client_sessions.export_sessions()
     header_fields = {
         "feature_level": machine.feature_level,
         "time_ms": machine.time_ms,
@@ -188,7 +188,7 @@ def _export_metadata(
         "client_count": len(client_sessions),
     }
     lease_records = (
-        (lease_id, lease.ttl_ms, lease.expires_at_ms, lease.packed_origin) for lease_id, lease in leases
+        (lease_id, lease.ttl_ms, lease.expires_at_ms, lease.packed_metadata) for lease_id, lease in leases
     )
     idempotency_records = ((key, *stored_result) for key, stored_result in idempotency_keys)
     client_records = map(pack_client_session, client_sessions)
@@ -243,14 +243,14 @@ def _split_history_into_chunks(blocks: list[tuple[int, list[Any]]]) -> Iterator[
 # -- restore -----------------------------------------------------------------------------------------------
 
 
-class StateRestorer(Generic[Machine]):
+class StateRestorer(Generic[MachineT]):
     """Rebuilds a ``MachineState`` from snapshot chunks, and passes it to the ``install`` callback.
 
     ``feed`` and ``finish`` raise ``ValueError`` if the chunks are invalid. The restore can't be continued
     after such an error.
     """
 
-    def __init__(self, install: Callable[[MachineState], Machine]) -> None:
+    def __init__(self, install: Callable[[MachineState], MachineT]) -> None:
         self._state = MachineState()
         self._install = install
         self._last_key: bytes | None = None
@@ -274,7 +274,7 @@ class StateRestorer(Generic[Machine]):
         # Once all sections are complete, the loader for keys rejects any surplus chunk.
         self._next_section = next(incomplete_sections, _KEYS_SECTION)
 
-    def finish(self) -> Machine:
+    def finish(self) -> MachineT:
         """Install the state, which is fast, and return the machine. No chunks can be fed afterward."""
         is_before_header = self._require_next_section() == _HEADER_SECTION
         self._next_section = None
@@ -322,7 +322,7 @@ class StateRestorer(Generic[Machine]):
         state.store.restored_revision = header.restored_revision
 
         timeline_values = unpack_chunk(chunk, _MAX_HEADER_VALUES)[len(header) :]
-        timeline = Timeline.from_values(timeline_values)
+        timeline = Timeline.from_snapshot_values(timeline_values)
         state.timeline = timeline
         timeline_revisions = (
             timeline.start_after_revision,
@@ -337,7 +337,7 @@ class StateRestorer(Generic[Machine]):
 
         self._expected_counts = {
             _ETCD_SECTION: 1 if header.version == VERSION else 0,
-            _NODE_SESSIONS_SECTION: header.session_count,
+            _NODE_SESSIONS_SECTION: header.node_session_count,
             _LEASES_SECTION: header.lease_count,
             _IDEMPOTENCY_KEYS_SECTION: header.idempotency_key_count,
             _CLIENT_SESSIONS_SECTION: header.client_count,
@@ -347,7 +347,7 @@ class StateRestorer(Generic[Machine]):
         self._remaining_counts = self._expected_counts.copy()
 
     def _load_etcd_state(self, chunk: bytes) -> None:
-        self._state.etcd.restore_values(unpack_chunk(chunk, TARGET_CHUNK_VALUES))
+        self._state.etcd.load_snapshot_values(unpack_chunk(chunk, TARGET_CHUNK_VALUES))
         self._remaining_counts[_ETCD_SECTION] -= 1
 
     def _load_node_session(self, chunk: bytes) -> None:
@@ -356,17 +356,18 @@ class StateRestorer(Generic[Machine]):
 
     def _load_leases(self, chunk: bytes) -> None:
         leases = self._state.leases
-        for lease_id, ttl_ms, expires_at_ms, origin in self._decode_and_count_records(chunk, _LEASES_SECTION):
+        for lease_id, ttl_ms, expires_at_ms, origin in self._consume_records(chunk, _LEASES_SECTION):
             if not all(type(value) is int for value in (lease_id, ttl_ms, expires_at_ms)):
                 raise ValueError("a lease record has a field of the wrong type")
-            # Ids from ``next_id`` onward can't be in use yet. The exception is ids above ``MAX_CHOSEN_ID``,
+            # Ids from ``next_id`` onward can't be in use yet. The exception is ids above ``MAX_CLIENT_CHOSEN_ID``,
             # the limit for REST clients: etcd clients can choose those without advancing ``next_id``.
-            is_unallocated = leases.next_id <= lease_id <= MAX_CHOSEN_ID
+            is_unallocated = leases.next_id <= lease_id <= MAX_CLIENT_CHOSEN_ID
             has_valid_id = lease_id != 0 and lease_id <= MAX_ID and not is_unallocated
             # A lease whose countdown is paused has a sentinel expiry time in the far future.
-            # ``PAUSED_WITHOUT_SHARD_MS`` is the largest such value.
+            # ``PAUSED_UNSHARDED_EXPIRY_MS`` is the largest such value.
             has_valid_times = (
-                0 < ttl_ms < MAX_TIME_MS and -MAX_TIME_MS < expires_at_ms <= PAUSED_WITHOUT_SHARD_MS
+                0 < ttl_ms < MAX_UNPAUSED_TIME_MS
+                and -MAX_UNPAUSED_TIME_MS < expires_at_ms <= PAUSED_UNSHARDED_EXPIRY_MS
             )
             if not has_valid_id or not has_valid_times or leases.get(lease_id) is not None:
                 raise ValueError("a lease has an invalid or duplicate id, or invalid times")
@@ -374,7 +375,7 @@ class StateRestorer(Generic[Machine]):
 
     def _load_idempotency_keys(self, chunk: bytes) -> None:
         table = self._state.idempotency_keys
-        records = self._decode_and_count_records(chunk, _IDEMPOTENCY_KEYS_SECTION)
+        records = self._consume_records(chunk, _IDEMPOTENCY_KEYS_SECTION)
         for idempotency_key, time_ms, fingerprint, result in records:
             if (
                 type(idempotency_key) is not str
@@ -388,8 +389,8 @@ class StateRestorer(Generic[Machine]):
             table.add(idempotency_key, StoredResult(time_ms, fingerprint, result).validate())
 
     def _load_client_sessions(self, chunk: bytes) -> None:
-        for record in self._decode_and_count_records(chunk, _CLIENT_SESSIONS_SECTION):
-            self._state.numbered_keys.restore_session(unpack_client_session(record))
+        for record in self._consume_records(chunk, _CLIENT_SESSIONS_SECTION):
+            self._state.client_sessions.restore_session(unpack_client_session(record))
 
     def _load_history_changes(self, chunk: bytes) -> None:
         history = self._state.store.history
@@ -403,7 +404,7 @@ class StateRestorer(Generic[Machine]):
         continues_block = block_start_ms is None and has_earlier_changes
         if not (starts_block or continues_block):
             raise ValueError("a history chunk has no valid start time")
-        self._deduct_from_remaining_count(change_values, _METADATA_RECORD_VALUES, _HISTORY_SECTION)
+        self._count_received_records(change_values, _METADATA_RECORD_VALUES, _HISTORY_SECTION)
 
         changes = []
         for revision, key, new_row, encoded_old_row in _group_into_records(
@@ -430,7 +431,7 @@ class StateRestorer(Generic[Machine]):
 
     def _load_keys(self, chunk: bytes) -> None:
         values = unpack_chunk(chunk, _KEY_RECORD_VALUES * MAX_CHUNK_ROWS)
-        self._deduct_from_remaining_count(values, _KEY_RECORD_VALUES, _KEYS_SECTION)
+        self._count_received_records(values, _KEY_RECORD_VALUES, _KEYS_SECTION)
         value_types = set(map(type, values))
         if value_types != {bytes}:
             raise ValueError("a key or row is not bytes")
@@ -463,13 +464,13 @@ class StateRestorer(Generic[Machine]):
         """Add the rows to the new store. ``SnapshotChecker`` overrides this to only inspect them."""
         self._state.store.load_sorted_rows(keys, rows)
 
-    def _decode_and_count_records(self, chunk: bytes, section: str) -> Iterator[tuple[Any, ...]]:
+    def _consume_records(self, chunk: bytes, section: str) -> Iterator[tuple[Any, ...]]:
         """Decode a chunk of leases, idempotency keys or clients, and count its records toward ``section``."""
         values = unpack_chunk(chunk, _MAX_METADATA_CHUNK_VALUES)
-        self._deduct_from_remaining_count(values, _METADATA_RECORD_VALUES, section)
+        self._count_received_records(values, _METADATA_RECORD_VALUES, section)
         return _group_into_records(values, _METADATA_RECORD_VALUES)
 
-    def _deduct_from_remaining_count(self, values: list[Any], values_per_record: int, section: str) -> None:
+    def _count_received_records(self, values: list[Any], values_per_record: int, section: str) -> None:
         """Deduct a chunk's records from the section's remaining count. Raises ``ValueError`` if invalid."""
         if not values or len(values) % values_per_record:
             raise ValueError("a chunk has no records, or an incomplete record")
@@ -489,12 +490,12 @@ class SnapshotChecker(StateRestorer[None]):
         super().__init__(lambda machine: None)
         # The number of keys that were fed so far.
         self.key_count = 0
-        self._custom_decoder: CustomChunkDecoder | None = None
+        self._custom_decoder: CustomStateDecoder | None = None
 
     def feed(self, chunk: bytes) -> None:
         is_before_header = self._next_section == _HEADER_SECTION
-        if self._custom_decoder is None and is_before_header and is_custom_chunk(chunk):
-            self._custom_decoder = CustomChunkDecoder()
+        if self._custom_decoder is None and is_before_header and is_custom_state_chunk(chunk):
+            self._custom_decoder = CustomStateDecoder()
         if chunk and self._custom_decoder is not None and not self._custom_decoder.is_complete:
             self._visit_custom_payload(self._custom_decoder.decode(chunk))
         else:
@@ -524,7 +525,7 @@ class SnapshotChecker(StateRestorer[None]):
 
 def decode_state_header(chunk: bytes) -> StateHeader:
     """Decode the header chunk. Raises ``UnknownSnapshotVersion``, or ``ValueError`` if it is invalid."""
-    if is_custom_chunk(chunk):
+    if is_custom_state_chunk(chunk):
         raise StateMachineMismatch(
             "the snapshot has a custom state machine, but this node has none. Start the node from your "
             "program, with Node(config, machine)"

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from raftkv.state_machine.commands.commands import AppliedBatches
+from raftkv.state_machine.commands.commands import BatchDeduplicator
 from raftkv.state_machine.commands.features import OLDEST_LEVEL
 from raftkv.state_machine.engine.etcd_state import EtcdState
 from raftkv.state_machine.engine.shards import GroupShardState
 from raftkv.state_machine.engine.timeline import Timeline
 from raftkv.state_machine.idempotency.keys import IdempotencyTable
-from raftkv.state_machine.idempotency.numbered_keys import NumberedKeyTable, parse_numbered_key
+from raftkv.state_machine.idempotency.numbered_keys import NumberedKeyTable, parse_sequenced_key
 from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.fair_share import NO_USER
 from raftkv.state_machine.store.lease import Lease, LeaseTable
@@ -24,9 +24,9 @@ class MachineState:
         # The results of recent writes, by user-supplied idempotency key.
         self.idempotency_keys = IdempotencyTable()
         # The same for *numbered keys*: idempotency keys that clients generate from sequence numbers.
-        self.numbered_keys = NumberedKeyTable()
+        self.client_sessions = NumberedKeyTable()
         # Which of each node's command batches were applied, so that duplicates are skipped.
-        self.applied_batches = AppliedBatches()
+        self.applied_batches = BatchDeduplicator()
         # The shards that this cluster serves, decoded from a reserved key. None if the store isn't sharded.
         self.shards: GroupShardState | None = None
         self.etcd = EtcdState()
@@ -45,9 +45,9 @@ class MachineState:
 
     def get_stored_result(self, user: str, key: str) -> StoredResult | None:
         """Return the result stored for a user's idempotency key, or None. It may have expired."""
-        if (numbered_key := parse_numbered_key(key)) is None:
+        if (numbered_key := parse_sequenced_key(key)) is None:
             return self.idempotency_keys.get(self.idempotency_keys.scope_key(user, key))
-        return self.numbered_keys.get(self.numbered_keys.scope_key(user, numbered_key))
+        return self.client_sessions.get(self.client_sessions.scope_key(user, numbered_key))
 
     def is_lease_visible(self, lease_id: int, lease_state: Lease) -> bool:
         """Return whether a lease is visible to readers.

@@ -61,8 +61,8 @@ class Timeline:
     # Changes up to this revision aren't part of the history.
     start_after_revision: int = 0
     # The earliest point in time that can be read.
-    start_history_ms: int = 0
-    # Whether ``start_history_ms`` is still unknown. The next timestamped log entry sets it.
+    history_start_ms: int = 0
+    # Whether ``history_start_ms`` is still unknown. The next timestamped log entry sets it.
     is_start_time_unknown: bool = False
     # The revision up to which a client has compacted the history. Earlier revisions can't be read by number.
     compacted_revision: int = 0
@@ -103,14 +103,14 @@ class Timeline:
             self.last_entry_history_ms = expected_ms
             if not self.lagging_since_cluster_ms:
                 self.lagging_since_cluster_ms = cluster_time_ms
-            if self._lag_confirms_rewind(cluster_time_ms):
+            if self._has_lag_persisted(cluster_time_ms):
                 self._record_rewind(expected_ms - history_ms)
         self.last_entry_cluster_ms = cluster_time_ms
         if self.is_start_time_unknown:
-            self.start_history_ms = self.last_entry_history_ms
+            self.history_start_ms = self.last_entry_history_ms
             self.is_start_time_unknown = False
 
-    def _lag_confirms_rewind(self, cluster_time_ms: int) -> bool:
+    def _has_lag_persisted(self, cluster_time_ms: int) -> bool:
         return cluster_time_ms - self.lagging_since_cluster_ms >= REWIND_CONFIRMATION_MS
 
     def _record_rewind(self, amount_ms: int) -> None:
@@ -124,16 +124,16 @@ class Timeline:
     def start_history_at(self, revision: int) -> None:
         """Start the history at ``revision``, so that reads of earlier points in time are rejected."""
         self.start_after_revision = revision
-        self.start_history_ms = self.last_entry_history_ms
+        self.history_start_ms = self.last_entry_history_ms
         self.is_start_time_unknown = not self.last_entry_history_ms
 
-    def on_store_joined(self, revision: int) -> None:
+    def on_sharded_store_joined(self, revision: int) -> None:
         """Record that the cluster joins a sharded store at ``revision``.
 
         Earlier points in time remain readable, because the cluster had none of the store's keys then.
         """
         self.start_after_revision = revision
-        self.start_history_ms = _START_OF_TIME_MS
+        self.history_start_ms = _START_OF_TIME_MS
         self.is_start_time_unknown = False
 
     # -- converting between wall time and history time -----------------------------------------------------
@@ -156,7 +156,7 @@ class Timeline:
 
     def covers_time(self, history_ms: int) -> bool:
         """Return whether ``history_ms`` is known to be at or after the start of the history."""
-        return not self.is_start_time_unknown and history_ms >= self.start_history_ms
+        return not self.is_start_time_unknown and history_ms >= self.history_start_ms
 
     def to_wall_ms(self, history_ms: int) -> int:
         """Convert a history time to the wall time that the clocks showed then."""
@@ -189,17 +189,17 @@ class Timeline:
         is_local_clock_behind = self.unrecorded_rewind_ms(wall_now_ms, cluster_time_ms) > 0
         if is_local_clock_behind:
             # Recording a rewind takes two lagging entries: the first starts the lag, the second confirms it.
-            return not is_log_lagging or self._lag_confirms_rewind(cluster_time_ms)
+            return not is_log_lagging or self._has_lag_persisted(cluster_time_ms)
         # The clock is right, so any lag comes from a delayed entry. End the lag with a fresh timestamp,
         # before a second delayed entry falsely confirms a rewind.
         return is_log_lagging
 
     def resolve_wall_time(
-        self, wall_ms: int, wall_now_ms: int, cluster_time_ms: int, *, is_age: bool
+        self, wall_ms: int, wall_now_ms: int, cluster_time_ms: int, *, is_relative: bool
     ) -> HistoryTimeRange:
         """Return the range of history times that the wall time ``wall_ms`` may refer to.
 
-        After a rewind, the clocks show some times twice, so there may be more than one answer. Set ``is_age``
+        After a rewind, the clocks show some times twice, so there may be more than one answer. Set ``is_relative``
         if ``wall_ms`` was computed from a relative time, such as "5 minutes ago".
         """
         rewinds = self.rewinds
@@ -208,25 +208,27 @@ class Timeline:
             rewind = ClockRewind(
                 self._expected_history_ms(cluster_time_ms), behind_ms, self.forward_jump_at_ms
             )
-            if not is_age:
+            if not is_relative:
                 # The other nodes' clocks may be fine, in which case there was no rewind. To cover both cases,
                 # assume that the clocks may have been ahead at any time in the past.
                 rewind = rewind._replace(forward_jump_at_ms=_START_OF_TIME_MS)
             rewinds += (rewind,)
         latest_ms = wall_ms + self._total_rewind_ms + behind_ms
-        return HistoryTimeRange(_earliest_history_time_ms(latest_ms, rewinds, is_age=is_age), latest_ms)
+        return HistoryTimeRange(
+            _earliest_history_time_ms(latest_ms, rewinds, is_relative=is_relative), latest_ms
+        )
 
     # -- snapshots -------------------------------------------------------------------------------------------
 
-    def export_values(self) -> list[int]:
+    def to_snapshot_values(self) -> list[int]:
         """Flatten the timeline into integers for a snapshot. An unused timeline gives an empty list."""
         *scalar_fields, _rewinds_field = fields(self)
         values = [int(getattr(self, field.name)) for field in scalar_fields]
         return [*values, *chain(*self.rewinds)] if any(values) else []
 
     @staticmethod
-    def from_values(values: Sequence[int]) -> Timeline:
-        """Rebuild a timeline from the output of ``export_values``. Raises ValueError if it is invalid."""
+    def from_snapshot_values(values: Sequence[int]) -> Timeline:
+        """Rebuild a timeline from the output of ``to_snapshot_values``. Raises ValueError if it is invalid."""
         scalar_count = len(fields(Timeline)) - 1
         rewind_width = len(ClockRewind._fields)
         if not values:
@@ -242,9 +244,9 @@ class Timeline:
         return Timeline(*arguments)
 
 
-def _earliest_history_time_ms(latest_ms: int, rewinds: Sequence[ClockRewind], *, is_age: bool) -> int:
+def _earliest_history_time_ms(latest_ms: int, rewinds: Sequence[ClockRewind], *, is_relative: bool) -> int:
     """Subtract from ``latest_ms``, which includes all rewinds, each rewind that may not apply to it."""
-    is_ambiguous = _is_age_ambiguous if is_age else _is_absolute_time_ambiguous
+    is_ambiguous = _is_relative_time_ambiguous if is_relative else _is_absolute_time_ambiguous
     earliest_ms = latest_ms
     for rewind in reversed(rewinds):
         if is_ambiguous(earliest_ms, rewind):
@@ -252,7 +254,7 @@ def _earliest_history_time_ms(latest_ms: int, rewinds: Sequence[ClockRewind], *,
     return max(_START_OF_TIME_MS, earliest_ms)
 
 
-def _is_age_ambiguous(history_ms: int, rewind: ClockRewind) -> bool:
+def _is_relative_time_ambiguous(history_ms: int, rewind: ClockRewind) -> bool:
     """Return whether a relative time reaches back across the forward jump that preceded ``rewind``.
 
     The skipped time counts towards "40 minutes ago" if it really passed, without a leader, but not if the

@@ -16,7 +16,7 @@ from itertools import islice
 from typing import assert_never
 
 from raftkv.base.text import format_size
-from raftkv.state_machine.commands.compare import range_satisfies, row_satisfies
+from raftkv.state_machine.commands.compare import range_satisfies_comparison, row_satisfies_comparison
 from raftkv.state_machine.commands.cost import (
     CHANGE_COST,
     LEASE_GRANT_COST,
@@ -35,7 +35,7 @@ from raftkv.state_machine.commands.cost import (
 )
 from raftkv.state_machine.commands.operations import (
     CLAIM_SUFFIX,
-    MAX_INCREMENT_RESULT,
+    MAX_INT64,
     MAX_RECEIPT_BYTES,
     Claim,
     Compare,
@@ -66,7 +66,7 @@ from raftkv.state_machine.commands.results import (
     TxnResult,
 )
 from raftkv.state_machine.engine.overlay import RowsByKey, ScanPage, TxnOverlay
-from raftkv.state_machine.store.fair_share import NO_USER, format_share_exhausted
+from raftkv.state_machine.store.fair_share import NO_USER, format_share_exhausted_message
 from raftkv.state_machine.store.lease import MAX_LEASES, MIN_TTL_MS, LeaseTable
 from raftkv.state_machine.store.locks import shard_of_stored_key
 from raftkv.state_machine.store.row import (
@@ -82,7 +82,7 @@ from raftkv.state_machine.store.slices import Sliced, batched
 from raftkv.state_machine.store.store import OptionalRow, Store, prefix_end
 
 # The maximum length of a value that can be incremented, including its sign.
-MAX_DIGITS = 20
+MAX_COUNTER_LENGTH = 20
 # Stands in for a missing key: it has no content type and no lease.
 _NO_ITEM = Item(value=b"", create_revision=0, mod_revision=0, version=0, content_type=None)
 # The lowest version of a key that a ``Claim`` has ever taken: keys start at version 1, and each claim adds 1.
@@ -128,11 +128,11 @@ class TxnExecutor:
         self._leases = leases
         self._time_ms = time_ms
         self._overlay = TxnOverlay(store)
-        self._granted_leases: list[int] = []
+        self._granted_lease_ids: list[int] = []
         # Saved so that ``roll_back`` can restore the lease id counter.
         self._initial_next_lease_id = leases.next_id
         # The existing leases that this transaction attaches keys to.
-        self._attached_leases: set[int] = set()
+        self._attached_lease_ids: set[int] = set()
 
     @property
     def revision(self) -> int:
@@ -141,11 +141,11 @@ class TxnExecutor:
 
     def commit(self) -> Sliced[None]:
         """Apply the buffered writes, if any, at one new revision. Raises ``TxnFailed`` if a lease is full."""
-        if self._attached_leases:
+        if self._attached_lease_ids:
             yield from self._check_lease_key_limits()
-        if self._granted_leases:
+        if self._granted_lease_ids:
             leases_in_use = {unpack_lease_id(row) for row in self._overlay.written_rows.values()}
-            for lease_id in self._granted_leases:
+            for lease_id in self._granted_lease_ids:
                 # The key that the lease was created for may have been overwritten or deleted since.
                 if lease_id not in leases_in_use:
                     self._leases.remove(lease_id)
@@ -167,14 +167,14 @@ class TxnExecutor:
 
     def roll_back(self) -> None:
         """Undo the transaction's lease grants, which aren't buffered in the overlay."""
-        for lease_id in self._granted_leases:
+        for lease_id in self._granted_lease_ids:
             self._leases.remove(lease_id)
         self._leases.next_id = self._initial_next_lease_id
 
     def _check_lease_key_limits(self) -> Sliced[None]:
         """Raise ``TxnFailed`` if a lease would have so many keys that deleting them would take too long."""
         max_keys = max_keys_per_lease(self._budget.limit)
-        key_count_deltas = dict.fromkeys(self._attached_leases, 0)
+        key_count_deltas = dict.fromkeys(self._attached_lease_ids, 0)
         for key, new_row in self._overlay.rows.items():
             old_row = self._store.get_row(key)
             if old_row is not None and (old_lease_id := unpack_lease_id(old_row)) in key_count_deltas:
@@ -200,8 +200,8 @@ class TxnExecutor:
             case Delete():
                 return self._delete_key(operation)
             case Get():
-                row = self._read_row_and_charge_cost(operation.key)
-                self._deduct_from_byte_budget(0 if row is None else len(operation.key) + len(row))
+                row = self._read_row_metered(operation.key)
+                self._charge_bytes_read(0 if row is None else len(operation.key) + len(row))
                 return GetResult(None if row is None else unpack_item(row), self.revision)
             case GetRange():
                 return (yield from self._get_range(operation))
@@ -215,8 +215,8 @@ class TxnExecutor:
             case Claim():
                 # A worker claims a job with its own lease. Without a lease, the job goes to a waiting worker.
                 if operation.lease:
-                    return (yield from self._claim_or_register_waiter(operation))
-                return (yield from self._claim_for_first_waiter(operation))
+                    return (yield from self._claim_job_or_register_waiter(operation))
+                return (yield from self._claim_job_for_waiting_worker(operation))
             case Txn():
                 succeeded = yield from self._evaluate_compares(operation.compares)
                 results = []
@@ -241,7 +241,7 @@ class TxnExecutor:
         return self._buffer_put(key, put.value, put.content_type, lease_id)
 
     def _buffer_put(
-        self, key: bytes, value: bytes, content_type: str | None, lease: int, sub_revision: int = 0
+        self, key: bytes, value: bytes, content_type: str | None, lease_id: int, sub_revision: int = 0
     ) -> PutResult:
         """Buffer a put. A lease id of 0 means no lease.
 
@@ -250,9 +250,9 @@ class TxnExecutor:
         old_row = self._overlay.get_row(key)
         revision = self._store.revision + 1
         create_revision, version = _next_create_revision_and_version(old_row, revision)
-        row = pack_row(value, create_revision, revision, version, content_type, lease, sub_revision)
+        row = pack_row(value, create_revision, revision, version, content_type, lease_id, sub_revision)
         self._overlay.put(key, row)
-        return PutResult(revision, version, lease)
+        return PutResult(revision, version, lease_id)
 
     def _delete_key(self, delete: Delete) -> DeleteResult:
         self._check_condition(delete.key, delete.condition)
@@ -264,7 +264,7 @@ class TxnExecutor:
     def _require_and_track_lease(self, lease_id: int) -> None:
         """Check that ``lease_id`` exists, and record it so that ``commit`` checks its key limit."""
         self._require_lease(lease_id)
-        self._attached_leases.add(lease_id)
+        self._attached_lease_ids.add(lease_id)
 
     def _require_lease(self, lease_id: int) -> None:
         if self._leases.get(lease_id) is None:
@@ -272,16 +272,16 @@ class TxnExecutor:
 
     def _increment(self, key: bytes, delta: int) -> IncrementResult:
         """Add ``delta`` to the key's integer value, preserving its content type and lease."""
-        row = self._read_row_and_charge_cost(key)
+        row = self._read_row_metered(key)
         revision = self._store.revision + 1
         item = _NO_ITEM if row is None else unpack_item(row)
         decimal_text = item.value if row is not None else b"0"
-        if len(decimal_text) > MAX_DIGITS or not decimal_text.removeprefix(b"-").isdigit():
+        if len(decimal_text) > MAX_COUNTER_LENGTH or not decimal_text.removeprefix(b"-").isdigit():
             raise TxnFailed(
                 self._build_rejection(RejectionCode.NOT_A_NUMBER, "the stored value isn't an integer")
             )
         value = int(decimal_text) + delta
-        if abs(value) > MAX_INCREMENT_RESULT:
+        if abs(value) > MAX_INT64:
             raise TxnFailed(
                 self._build_rejection(RejectionCode.NUMBER_TOO_LARGE, "the sum is beyond 64 bits")
             )
@@ -292,7 +292,7 @@ class TxnExecutor:
 
     # -- claims, which assign a queue's jobs to workers (see ``Claim`` for an example) ---------------------
 
-    def _claim_or_register_waiter(self, claim: Claim) -> Sliced[ClaimResult]:
+    def _claim_job_or_register_waiter(self, claim: Claim) -> Sliced[ClaimResult]:
         """Claim the first unclaimed key (job) in the range for the worker that owns ``claim.lease``.
 
         If there is none and ``claim.waiter`` is set, record that the worker is waiting for one.
@@ -302,20 +302,20 @@ class TxnExecutor:
         waiter_key = claim.waiter_prefix + claim.waiter
         if unclaimed is None:
             if claim.waiter:
-                self._buffer_put(waiter_key, b"", content_type=None, lease=claim.lease)
+                self._buffer_put(waiter_key, b"", content_type=None, lease_id=claim.lease)
             return ClaimResult(None, self.revision)
         key, item = unclaimed
         if claim.waiter and self._overlay.get_row(waiter_key) is not None:
             self._overlay.remove([waiter_key])
         return ClaimResult((key, self._write_claim(key, item, claim.lease)), self.revision)
 
-    def _claim_for_first_waiter(self, claim: Claim) -> Sliced[ClaimResult]:
+    def _claim_job_for_waiting_worker(self, claim: Claim) -> Sliced[ClaimResult]:
         """Claim the first unclaimed key (job) for the first waiting worker, and write a receipt to notify it.
 
         The receipt is ``<key length>:<key><value>``, such as ``3:q/1hello``, or empty if that is too large.
         """
         waiters = yield from self._read_first_rows(
-            self._charge_and_iter_pages(claim.waiter_prefix, prefix_end(claim.waiter_prefix)), limit=1
+            self._iter_pages_metered(claim.waiter_prefix, prefix_end(claim.waiter_prefix)), limit=1
         )
         if not waiters:
             return ClaimResult(None, self.revision)
@@ -338,12 +338,12 @@ class TxnExecutor:
         receipt = b"%d:%b%b" % (len(key), key, item.value) if fits_in_receipt else b""
         self._budget.spend(CHANGE_COST + write_cost(receipt))
         receipt_key = b"%b%d" % (claim.receipt_prefix, waiter_lease_id)
-        self._buffer_put(receipt_key, receipt, content_type=None, lease=waiter_lease_id)
+        self._buffer_put(receipt_key, receipt, content_type=None, lease_id=waiter_lease_id)
         return ClaimResult((key, without_value(item)), self.revision)
 
     def _find_unclaimed_key(self, claim: Claim) -> Sliced[tuple[bytes, Item] | None]:
         """Return the first key without a claim marker, and its item. The marker must fit in the range."""
-        for page in self._charge_and_iter_pages(claim.start, claim.end):
+        for page in self._iter_pages_metered(claim.start, claim.end):
             for key, row in page:
                 self._budget.spend(_COST_PER_READ_ROW)
                 if key.endswith(CLAIM_SUFFIX):
@@ -359,9 +359,9 @@ class TxnExecutor:
 
     def _write_claim(self, key: bytes, item: Item, lease_id: int) -> Item:
         """Write the marker key for ``key``, rewrite ``key`` to raise its version, and return its new item."""
-        self._deduct_from_byte_budget(len(key) + len(item.value))
+        self._charge_bytes_read(len(key) + len(item.value))
         self._budget.spend(write_cost(item.value))
-        self._buffer_put(key + CLAIM_SUFFIX, b"", content_type=None, lease=lease_id)
+        self._buffer_put(key + CLAIM_SUFFIX, b"", content_type=None, lease_id=lease_id)
         revision = self._store.revision + 1
         create_revision, version = _next_create_revision_and_version(self._overlay.get_row(key), revision)
         # A key that this transaction created would otherwise stay at version 1.
@@ -375,7 +375,7 @@ class TxnExecutor:
     def _get_range(self, operation: GetRange) -> Sliced[RangeResult]:
         """Read a range, truncated at the byte limit. Raises ``TxnFailed`` if the first item exceeds it."""
         budget = self._budget
-        pages = self._charge_and_iter_pages(operation.start, operation.end, reverse=operation.reverse)
+        pages = self._iter_pages_metered(operation.start, operation.end, reverse=operation.reverse)
         affordable_rows = budget.remaining_steps // _COST_PER_READ_ROW
         max_rows = min(operation.limit, affordable_rows)
         # Read one extra row, to learn whether the range has more.
@@ -394,7 +394,7 @@ class TxnExecutor:
         if has_more and ran_out_of_steps:
             raise budget.exhaust_and_make_error()
         budget.spend(_COST_PER_READ_ROW * len(items))
-        self._deduct_from_byte_budget(size_bytes)
+        self._charge_bytes_read(size_bytes)
         return RangeResult(tuple(items), has_more, self.revision)
 
     def _delete_range(
@@ -407,7 +407,7 @@ class TxnExecutor:
         extra cost.
         """
         budget = self._budget
-        pages = self._charge_and_iter_pages(start, end)
+        pages = self._iter_pages_metered(start, end)
         affordable_rows = budget.remaining_steps // _COST_PER_DELETED_ROW
         has_limit = limit != 0
         is_limited_by_budget = not has_limit or affordable_rows < limit
@@ -436,7 +436,7 @@ class TxnExecutor:
         budget.spend(total_cost)
         return rows, has_more
 
-    def _charge_and_iter_pages(
+    def _iter_pages_metered(
         self, start: bytes, end: bytes | None, *, reverse: bool = False
     ) -> Iterator[ScanPage]:
         """Iterate over a range in pages, including this transaction's uncommitted writes.
@@ -473,7 +473,7 @@ class TxnExecutor:
         leases_per_user = self._leases.count_by_user
         if not leases_per_user.has_capacity(user, MAX_LEASES):
             detail = (
-                format_share_exhausted(user, "leases")
+                format_share_exhausted_message(user, "leases")
                 if leases_per_user[user]
                 else f"there are {MAX_LEASES} leases already"
             )
@@ -486,17 +486,17 @@ class TxnExecutor:
         granted_id = self._leases.grant(
             ttl_ms, self._time_ms, is_implicit=is_implicit, lease_id=lease, shard=shard, user=user
         )
-        self._granted_leases.append(granted_id)
+        self._granted_lease_ids.append(granted_id)
         return granted_id
 
-    def _read_row_and_charge_cost(self, key: bytes) -> OptionalRow:
+    def _read_row_metered(self, key: bytes) -> OptionalRow:
         """Return the key's row, and charge the budget for reading its value."""
         row = self._overlay.get_row(key)
         if row is not None:
             self._budget.spend(read_cost(len(row)))
         return row
 
-    def _deduct_from_byte_budget(self, size_bytes: int) -> None:
+    def _charge_bytes_read(self, size_bytes: int) -> None:
         self._budget.remaining_bytes -= size_bytes
         if self._budget.remaining_bytes < 0:
             detail = f"more than {format_size(MAX_READ_BYTES)} would be read at once"
@@ -510,7 +510,7 @@ class TxnExecutor:
             row = self._overlay.get_row(key)
             if not condition.is_met(0 if row is None else unpack_mod_revision(row)):
                 # Report the committed revision, because the failure discards this transaction's writes.
-                raise TxnFailed(ConditionNotMet(self._store.mod_revision(key), self._store.revision))
+                raise TxnFailed(ConditionNotMet(self._store.get_mod_revision(key), self._store.revision))
 
     def _evaluate_compares(self, compares: Iterable[Compare]) -> Sliced[bool]:
         """Return whether all comparisons hold. An ``end`` of None means one key, and b"" no upper bound."""
@@ -518,12 +518,12 @@ class TxnExecutor:
             key = compare.key
             if compare.end is None:
                 needs_value = compare.target == CompareTarget.VALUE
-                row = self._read_row_and_charge_cost(key) if needs_value else self._overlay.get_row(key)
-                is_met = row_satisfies(row, compare)
+                row = self._read_row_metered(key) if needs_value else self._overlay.get_row(key)
+                is_met = row_satisfies_comparison(row, compare)
             else:
                 self._budget.spend(RANGE_COST)
-                is_met = yield from range_satisfies(
-                    self._charge_and_iter_pages(key, compare.end or None), compare, self._budget
+                is_met = yield from range_satisfies_comparison(
+                    self._iter_pages_metered(key, compare.end or None), compare, self._budget
                 )
             if not is_met:
                 return False

@@ -16,7 +16,7 @@ from collections.abc import Container
 
 from raftkv.state_machine.commands.results import RejectionCode, RejectionReason
 from raftkv.state_machine.idempotency.stored_result import StoredResult
-from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota, format_share_exhausted
+from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota, format_share_exhausted_message
 
 RETENTION_MS = 3_600_000
 # Enough for about 120,000 keys of 32 characters with small results.
@@ -88,7 +88,7 @@ class IdempotencyTable:
         if stored is not None or self._bytes_by_user.has_capacity(user, MAX_BYTES):
             return stored
         if self._bytes_by_user[user]:
-            reason = f"{format_share_exhausted(user, 'space for them')}. Each is stored for an hour"
+            reason = f"{format_share_exhausted_message(user, 'space for them')}. Each is stored for an hour"
         else:
             oldest = next(iter(self._results.values()))
             minutes = max(1, round((oldest.time_ms + RETENTION_MS - time_ms) / 60_000))

@@ -35,7 +35,7 @@ from raftkv.state_machine.commands.commands import (
 from raftkv.state_machine.commands.results import RejectionCode, RejectionReason
 from raftkv.state_machine.idempotency.keys import resolve_scoped_key, user_of_scoped_key
 from raftkv.state_machine.idempotency.stored_result import StoredResult
-from raftkv.state_machine.store.fair_share import FairShareQuota, format_share_exhausted
+from raftkv.state_machine.store.fair_share import FairShareQuota, format_share_exhausted_message
 
 RETENTION_MS = 600_000
 MAX_RETRY_MS = RETENTION_MS // 2
@@ -50,13 +50,13 @@ _HEX_DIGITS = frozenset("0123456789abcdef")
 _CLIENT_ID_CHARS = 32
 _MAX_SEQ_DIGITS = 15
 # A result is encoded as its sequence number, followed by the three fields of ``StoredResult``.
-_VALUES_PER_RESULT = 4
+_FIELDS_PER_RESULT = 4
 
 MAX_SEQ: int = 10**_MAX_SEQ_DIGITS - 1
 """The highest sequence number. A client may skip numbers."""
 
 
-class NumberedKey(NamedTuple):
+class SequencedKey(NamedTuple):
     """An idempotency key that a client has generated."""
 
     # The client's id. Within the table, it is scoped: prefixed with the user (see ``keys.py``).
@@ -66,17 +66,17 @@ class NumberedKey(NamedTuple):
     low_watermark: int
 
 
-def format_numbered_key(client: str, seq: int, low_watermark: int) -> str:
+def format_sequenced_key(client: str, seq: int, low_watermark: int) -> str:
     return f"client:{client}:{seq}:{low_watermark}"
 
 
-def parse_numbered_key(key: str) -> NumberedKey | None:
+def parse_sequenced_key(key: str) -> SequencedKey | None:
     """Parse a client-generated key. Return None if ``key`` is a user-supplied key instead."""
     if not key.startswith("client:"):
         return None
     match key.split(":"):
         case [_, client, seq, low] if len(client) == _CLIENT_ID_CHARS and _HEX_DIGITS.issuperset(client):
-            parsed = NumberedKey(client, _parse_number_or_zero(seq), _parse_number_or_zero(low))
+            parsed = SequencedKey(client, _parse_number_or_zero(seq), _parse_number_or_zero(low))
             return parsed if is_seq_in_window(parsed.seq, parsed.low_watermark) else None
         case _:
             return None
@@ -86,7 +86,7 @@ def make_idempotent(
     key: str, fingerprint: bytes, command: RequestCommand
 ) -> IdempotentCommand | SequencedCommand:
     """Wrap ``command`` so that it isn't applied again while its numbered or user-supplied key is stored."""
-    if (numbered_key := parse_numbered_key(key)) is None:
+    if (numbered_key := parse_sequenced_key(key)) is None:
         return IdempotentCommand(key, fingerprint, command)
     return SequencedCommand(*numbered_key, fingerprint, command)
 
@@ -131,20 +131,20 @@ class NumberedKeyTable:
     def __len__(self) -> int:
         return len(self._sessions)
 
-    def scope_key(self, user: str, key: NumberedKey) -> NumberedKey:
+    def scope_key(self, user: str, key: SequencedKey) -> SequencedKey:
         """Return ``key`` with its client id scoped to ``user``, as the other methods expect it."""
-        return NumberedKey(
+        return SequencedKey(
             resolve_scoped_key(self._sessions, self._client_count_by_user, user, key.client),
             key.seq,
             key.low_watermark,
         )
 
-    def get(self, key: NumberedKey) -> StoredResult | None:
+    def get(self, key: SequencedKey) -> StoredResult | None:
         """Return the key's stored result, if any."""
         session = self._sessions.get(key.client)
         return None if session is None else session.results.get(key.seq)
 
-    def admit_write(self, key: NumberedKey, time_ms: int) -> StoredResult | RejectionReason | None:
+    def admit_write(self, key: SequencedKey, time_ms: int) -> StoredResult | RejectionReason | None:
         """Decide how to handle a write with this key. Return one of:
 
         - The stored result, if the write is a retry.
@@ -171,7 +171,9 @@ class NumberedKeyTable:
 
         # Mention the user's share only if the user occupies part of the table.
         user_has_sessions = self._client_count_by_user[user] > 0
-        share_hint = f": {format_share_exhausted(user, 'space for them')}" if user_has_sessions else ""
+        share_hint = (
+            f": {format_share_exhausted_message(user, 'space for them')}" if user_has_sessions else ""
+        )
         detail = f"too many clients are writing, or have written recently{share_hint}; try again later"
         return RejectionReason(RejectionCode.TOO_MANY_CLIENTS, detail)
 
@@ -234,7 +236,7 @@ class NumberedKeyTable:
         self._bytes_by_user.add(session.user, -freed_bytes)
         session.low_watermark = low_watermark
 
-    def add(self, key: NumberedKey, result: StoredResult) -> None:
+    def add(self, key: SequencedKey, result: StoredResult) -> None:
         """Store a write's result. Call ``admit_write`` with ``key`` first."""
         session = self._get_or_create_session(key.client, result.time_ms, key.low_watermark)
         self._store_result(session, key.seq, result)
@@ -319,7 +321,7 @@ def unpack_client_session(values: Sequence[Any]) -> ClientSessionRecord:
 
 def _unpack_results(packed: bytes) -> tuple[tuple[int, StoredResult], ...]:
     """Decode a flat list, ``[seq, time, fingerprint, result, seq, ...]``, into (seq, stored result) pairs."""
-    max_values = _VALUES_PER_RESULT * MAX_SEQ_WINDOW
+    max_values = _FIELDS_PER_RESULT * MAX_SEQ_WINDOW
     try:
         values = iter(msgpack.unpackb(packed, max_array_len=max_values, max_map_len=0, max_ext_len=0))
         # Each tuple takes the next four values from the same iterator.

@@ -15,7 +15,7 @@ from raftkv.state_machine.commands.results import (
     MAX_STORED_RESULT_BYTES,
     BatchResult,
     Result,
-    pack_for_retry,
+    pack_for_idempotency_cache,
     pack_result,
     unpack_result,
     unpack_results,
@@ -27,7 +27,7 @@ _SHARD_MASK_BYTES = SHARDS // 8
 _ALL_SHARDS_MASK = (1 << SHARDS) - 1
 _ENTRY_OVERHEAD_BYTES = 200
 # The encoding overhead of each shard's tuple of results.
-_EMPTY_TUPLE_BYTES = len(pack_result(()))
+_PER_SHARD_OVERHEAD_BYTES = len(pack_result(()))
 
 
 class StoredResult(NamedTuple):
@@ -45,7 +45,7 @@ class StoredResult(NamedTuple):
 
     @staticmethod
     def for_command(time_ms: int, fingerprint: bytes, shard: int | None, result: bytes) -> StoredResult:
-        """Create the record for a single command. ``result`` must be encoded by ``pack_for_retry``."""
+        """Create the record for a single command. ``result`` must be encoded by ``pack_for_idempotency_cache``."""
         fingerprint_and_shards = fingerprint if shard is None else fingerprint + bytes([shard])
         return StoredResult(time_ms, fingerprint_and_shards, result)
 
@@ -53,7 +53,7 @@ class StoredResult(NamedTuple):
     def for_batch(time_ms: int, fingerprint: bytes, shard: int, result: BatchResult) -> StoredResult:
         """Create the record for a batch's operations in one shard."""
         # This round trip replaces the operations' results by None if they are too large to store.
-        retry_result = unpack_result(pack_for_retry(result, result.revision))
+        retry_result = unpack_result(pack_for_idempotency_cache(result, result.revision))
         assert isinstance(retry_result, BatchResult)
         shard_results = None if retry_result.results is None else [pack_result(retry_result.results)]
         batch = _ShardedBatchResult(1 << shard, result.revision, shard_results)
@@ -65,11 +65,11 @@ class StoredResult(NamedTuple):
         return len(self.fingerprint_and_shards) + len(self.result) + _ENTRY_OVERHEAD_BYTES
 
     @property
-    def is_tied_to_shards(self) -> bool:
+    def is_shard_specific(self) -> bool:
         """Whether the result belongs to particular shards. Results that predate sharding don't."""
         return len(self.fingerprint_and_shards) > FINGERPRINT_BYTES
 
-    def first_matching_shard(self, shards: Collection[int]) -> int | None:
+    def find_owning_shard(self, shards: Collection[int]) -> int | None:
         """Return the first of ``shards`` that this result must move with, or None.
 
         A result without a shard suffix moves with every shard.
@@ -162,10 +162,10 @@ class _ShardedBatchResult(NamedTuple):
             return None
         if shard is None or self.shard_results is None:
             return BatchResult(results=None, revision=self.revision)
-        encoded_results = self.shard_results[self.result_index(shard)]
+        encoded_results = self.shard_results[self.index_of_shard(shard)]
         return BatchResult(unpack_results(encoded_results), self.revision)
 
-    def result_index(self, shard: int) -> int:
+    def index_of_shard(self, shard: int) -> int:
         """Return the position of ``shard`` in ``shard_results``: the number of lower shards in the mask."""
         lower_shards_mask = (1 << shard) - 1
         return (self.shard_mask & lower_shards_mask).bit_count()
@@ -182,10 +182,10 @@ class _ShardedBatchResult(NamedTuple):
             return merged
         results = self.shard_results.copy()
         for shard in _shards_in_mask(added_mask):
-            added_results = other.shard_results[other.result_index(shard)]
-            results.insert(merged.result_index(shard), added_results)
+            added_results = other.shard_results[other.index_of_shard(shard)]
+            results.insert(merged.index_of_shard(shard), added_results)
         # Exclude the per-shard overhead, so that the size limit is the same as without sharding.
-        size_bytes = sum(map(len, results)) - _EMPTY_TUPLE_BYTES * len(results)
+        size_bytes = sum(map(len, results)) - _PER_SHARD_OVERHEAD_BYTES * len(results)
         return merged._replace(shard_results=results) if size_bytes <= MAX_STORED_RESULT_BYTES else merged
 
 

@@ -42,7 +42,7 @@ class FairShareQuota:
             self._usage_by_user.pop(user, None)
 
     @contextmanager
-    def hold_one_unit(self, user: str) -> Iterator[None]:
+    def reserve_slot(self, user: str) -> Iterator[None]:
         """Add 1 to the user's usage for the duration of the ``with`` block."""
         self.add(user, 1)
         try:
@@ -61,6 +61,6 @@ class FairShareQuota:
         return usage < capacity - self.total_usage + excess
 
 
-def format_share_exhausted(user: str, resource: str) -> str:
+def format_share_exhausted_message(user: str, resource: str) -> str:
     """Return the error message for a user whose share of ``resource``, such as "leases", is used up."""
     return f"user {user} has its share of the {resource}, and the rest is kept for other users"

@@ -46,7 +46,7 @@ _FREE_BATCH_CHANGES = _FREE_BATCH_BYTES // _FREE_COST_PER_CHANGE_BYTES
 _MAX_LAST_COMPACTED_CHANGES = 10_000
 # The memory overhead of one change, in addition to its key and new row.
 _CHANGE_OVERHEAD_BYTES = 80
-# ``extend_puts`` joins the rows to checksum them in one call. That copy doesn't pay off for fewer changes
+# ``extend_with_puts`` joins the rows to checksum them in one call. That copy doesn't pay off for fewer changes
 # than this, whose values may be large.
 _MIN_BULK_CHANGES = 8
 # A read walks back through at most this many changes of a key. It then falls back to scanning forward from
@@ -104,9 +104,9 @@ class ChangeHistory:
         self._block_sizes_bytes: list[int] = [0]  # 0 until the block is closed.
 
         self._closed_change_count = 0
-        self._closed_bytes = 0
+        self._closed_blocks_bytes = 0
         self._last_block: list[Change] = self._blocks[0]
-        self._block_bytes_left = BLOCK_BYTES  # Negative if the block has overflowed.
+        self._last_block_free_bytes = BLOCK_BYTES  # Negative if the block has overflowed.
 
         # The deletion index: the last revision at which each key was deleted. Reads of earlier revisions need
         # it, because a deleted key has no row to walk back from.
@@ -121,7 +121,7 @@ class ChangeHistory:
 
     @property
     def size_bytes(self) -> int:
-        return self._closed_bytes + BLOCK_BYTES - self._block_bytes_left
+        return self._closed_blocks_bytes + BLOCK_BYTES - self._last_block_free_bytes
 
     @property
     def last_revision(self) -> int:
@@ -137,18 +137,18 @@ class ChangeHistory:
         """Append ``changes``, which must be in revision order, and not older than the last change."""
         # This is a hot loop, so it works on local copies of the attributes.
         block = self._last_block
-        bytes_left = self._block_bytes_left
+        bytes_left = self._last_block_free_bytes
         checksum = self.checksum
         last_deletions = self._last_deletions
         for change in changes:
             revision, key, _, new_row = change
             # A full block still accepts the remaining changes of its last revision (``block[-1][0]``).
             if bytes_left <= 0 and block[-1][0] != revision:
-                self._block_bytes_left = bytes_left
+                self._last_block_free_bytes = bytes_left
                 self.checksum = checksum
                 self._rotate_block(revision)
                 block = self._last_block
-                bytes_left = self._block_bytes_left
+                bytes_left = self._last_block_free_bytes
             block.append(change)
             if new_row is None:
                 bytes_left -= len(key) + _CHANGE_OVERHEAD_BYTES
@@ -160,20 +160,20 @@ class ChangeHistory:
             else:
                 bytes_left -= len(key) + len(new_row) + _CHANGE_OVERHEAD_BYTES
                 checksum = crc32(new_row, crc32(key, checksum))
-        self._block_bytes_left = bytes_left
+        self._last_block_free_bytes = bytes_left
         self.checksum = checksum
 
-    def extend_puts(self, changes: Sequence[Change]) -> None:
+    def extend_with_puts(self, changes: Sequence[Change]) -> None:
         """Append changes that include no deletions. This is the fast path for nearly all writes."""
         if len(changes) >= _MIN_BULK_CHANGES:
             # [key, row, key, row, ...]. A put always has a row, so the None test only narrows the type.
             keys_and_rows = [part for _, key, _, row in changes for part in (key, row) if part is not None]
             added_bytes = sum(map(len, keys_and_rows)) + len(changes) * _CHANGE_OVERHEAD_BYTES
-            bytes_left = self._block_bytes_left - added_bytes
+            bytes_left = self._last_block_free_bytes - added_bytes
             # If the block fills up, fall back to ``extend``, which starts a new block.
             if bytes_left > 0:
                 self._last_block += changes
-                self._block_bytes_left = bytes_left
+                self._last_block_free_bytes = bytes_left
                 # One CRC over the joined parts equals the incremental CRC that ``extend`` computes.
                 self.checksum = crc32(b"".join(keys_and_rows), self.checksum)
                 return
@@ -192,10 +192,10 @@ class ChangeHistory:
 
     def publish_draft(self, draft: ChangeHistory) -> None:
         """Append the changes of ``draft``."""
-        if self._block_bytes_left <= 0 and draft._last_block:
+        if self._last_block_free_bytes <= 0 and draft._last_block:
             self._rotate_block(draft.last_revision)
         self._last_block += draft._last_block
-        self._block_bytes_left -= draft.size_bytes
+        self._last_block_free_bytes -= draft.size_bytes
         self.checksum = draft.checksum
 
     def import_changes(self, changes: Sequence[Change], block_start_ms: int | None = None) -> None:
@@ -218,7 +218,7 @@ class ChangeHistory:
         extra = self.extra_retention if has_allowance else ExtraRetention()
         return (
             self._closed_change_count > MAX_CHANGES + extra.change_count
-            or self._closed_bytes > MAX_BYTES + extra.size_bytes
+            or self._closed_blocks_bytes > MAX_BYTES + extra.size_bytes
         )
 
     def _rotate_block(self, revision: int) -> None:
@@ -228,13 +228,13 @@ class ChangeHistory:
         checkpoint_revision = max(_last_revision_in(self._last_block), etcd_import_revision)
         self.checksum_checkpoint = checkpoint_revision, self.checksum
 
-        closed_block_bytes = BLOCK_BYTES - self._block_bytes_left
+        closed_block_bytes = BLOCK_BYTES - self._last_block_free_bytes
         self._block_sizes_bytes[-1] = closed_block_bytes
-        self._closed_bytes += closed_block_bytes
+        self._closed_blocks_bytes += closed_block_bytes
         self._closed_change_count += len(self._last_block)
 
         self._last_block = []
-        self._block_bytes_left = BLOCK_BYTES
+        self._last_block_free_bytes = BLOCK_BYTES
         self._blocks.append(self._last_block)
         self._block_first_revisions.append(revision)
         self._block_start_times_ms.append(self.time_ms)
@@ -276,7 +276,7 @@ class ChangeHistory:
     def _drop_first_block(self) -> None:
         block = self._blocks.pop(0)
         self._blocks_to_free.append(block)
-        self._closed_bytes -= self._block_sizes_bytes.pop(0)
+        self._closed_blocks_bytes -= self._block_sizes_bytes.pop(0)
         self._closed_change_count -= len(block)
         del self._block_first_revisions[0]
         del self._block_start_times_ms[0]
@@ -324,9 +324,9 @@ class ChangeHistory:
         self._blocks[0] = remainder
         if block is self._last_block:
             self._last_block = remainder
-            self._block_bytes_left += removed_bytes
+            self._last_block_free_bytes += removed_bytes
         else:
-            self._closed_bytes -= removed_bytes
+            self._closed_blocks_bytes -= removed_bytes
             self._block_sizes_bytes[0] -= removed_bytes
             self._closed_change_count -= removed_count
 

@@ -29,10 +29,10 @@ NO_SHARD = -1
 # A paused lease's expiry time is this offset plus its remaining time.
 PAUSE_OFFSET_MS = 1 << 62
 # The exception: a paused ``NO_SHARD`` lease reports this fixed expiry time, and its full TTL remains.
-PAUSED_WITHOUT_SHARD_MS = 1 << 63
-# An expiry time above this bound means that the lease is paused. Real times are within ±MAX_TIME_MS: they may
+PAUSED_UNSHARDED_EXPIRY_MS = 1 << 63
+# An expiry time above this bound means that the lease is paused. Real times are within ±MAX_UNPAUSED_TIME_MS: they may
 # be negative after conversion from another group's cluster time.
-MAX_TIME_MS = PAUSE_OFFSET_MS // 2
+MAX_UNPAUSED_TIME_MS = PAUSE_OFFSET_MS // 2
 
 # Lease ids are signed 64-bit numbers. Only etcd's API uses the whole range.
 MIN_ID = -(1 << 63)
@@ -41,7 +41,7 @@ MAX_ID = (1 << 63) - 1
 MAX_NATIVE_ID = (1 << 53) - 1
 # The largest id that a client may choose outside of etcd's API. Automatic ids continue after a chosen id, and
 # must not run out.
-MAX_CHOSEN_ID = 1 << 52
+MAX_CLIENT_CHOSEN_ID = 1 << 52
 
 # An encoded ``Lease``: TTL, base expiry and ``is_implicit``. The user's name follows.
 _ROW_HEADER = Struct("<Qq?")
@@ -66,7 +66,7 @@ class Lease(NamedTuple):
     user: str = NO_USER
 
     @property
-    def packed_origin(self) -> bool | tuple[bool, str]:
+    def packed_metadata(self) -> bool | tuple[bool, str]:
         """``is_implicit`` and ``user``, packed into a single field for snapshots and shard moves."""
         return self.is_implicit if self.user == NO_USER else (self.is_implicit, self.user)
 
@@ -106,7 +106,7 @@ class LeaseTable:
         # must filter out.
         self._ids_by_shard: list[set[int]] = [set() for _ in range(SHARDS)]
         # Has an entry for each shard that has ever been paused.
-        self._shifts_ms: dict[int, int] = {}
+        self._shift_ms_by_shard: dict[int, int] = {}
         # Sorted sets of ``_EXPIRY_KEY`` (the values are empty). Base expiries with different shifts aren't
         # comparable, so each shifted shard has its own index. Each lease is in exactly one index: it leaves
         # the main one lazily, when it is rewritten or ``find_first_expired`` reaches it.
@@ -123,7 +123,7 @@ class LeaseTable:
             return None
         encoded_id = _encode_lease_id(lease_id)
         row = self._rows_by_id.find_bucket(encoded_id).get(encoded_id)
-        return None if row is None else self._unpack_lease(lease_id, row, self._shifts_ms)
+        return None if row is None else self._unpack_lease(lease_id, row, self._shift_ms_by_shard)
 
     def grant(
         self,
@@ -158,7 +158,7 @@ class LeaseTable:
             return None
         renewed = Lease(current.ttl_ms, time_ms + current.ttl_ms, current.is_implicit, current.user)
         # A paused lease without a shard stays paused. It resumes with its full TTL anyway.
-        if current.expires_at_ms != PAUSED_WITHOUT_SHARD_MS:
+        if current.expires_at_ms != PAUSED_UNSHARDED_EXPIRY_MS:
             self._write_lease(lease_id, renewed)
         return renewed
 
@@ -169,7 +169,7 @@ class LeaseTable:
         """
         self._ids_by_shard[lease_id % SHARDS].add(lease_id)
         # Don't advance past a huge id that an etcd client chose. A sharded store has no etcd clients.
-        if lease_id <= MAX_CHOSEN_ID or self.first_sharded_id is not None:
+        if lease_id <= MAX_CLIENT_CHOSEN_ID or self.first_sharded_id is not None:
             self.next_id = max(self.next_id, lease_id + 1)
         self._write_lease(lease_id, lease)
 
@@ -215,7 +215,7 @@ class LeaseTable:
                 del self._next_expiry_at_ms_by_shard[shard]
                 continue
             base_expiry_ms, lease_id = earliest
-            expires_at_ms = base_expiry_ms + self._shifts_ms[shard]
+            expires_at_ms = base_expiry_ms + self._shift_ms_by_shard[shard]
             self._next_expiry_at_ms_by_shard[shard] = expires_at_ms
             candidates.append((expires_at_ms, lease_id))
         self.next_expiry_at_ms, lease_id = min(candidates)
@@ -232,7 +232,7 @@ class LeaseTable:
             if base_expiry_ms > time_ms:
                 return earliest
             shard = self.shard_of_lease(lease_id)
-            if shard not in self._shifts_ms:
+            if shard not in self._shift_ms_by_shard:
                 return earliest
             self._main_expiry_index.remove(_encode_expiry_key(base_expiry_ms, lease_id))
             self._add_to_shard_expiry_index(shard, base_expiry_ms, lease_id)
@@ -270,36 +270,36 @@ class LeaseTable:
     # -- pausing and resuming ------------------------------------------------------------------------------
 
     def is_shard_paused(self, shard: int) -> bool:
-        return self._shifts_ms.get(shard, 0) > MAX_TIME_MS
+        return self._shift_ms_by_shard.get(shard, 0) > MAX_UNPAUSED_TIME_MS
 
     def pause_shard(self, shard: int, time_ms: int) -> None:
         """Pause the shard's leases at ``time_ms``, unless they are already paused."""
         if not self.is_shard_paused(shard):
-            self._shifts_ms[shard] = self._shifts_ms.get(shard, 0) + PAUSE_OFFSET_MS - time_ms
+            self._shift_ms_by_shard[shard] = self._shift_ms_by_shard.get(shard, 0) + PAUSE_OFFSET_MS - time_ms
             self._next_expiry_at_ms_by_shard.pop(shard, None)
 
     def reset_and_pause_all(self) -> None:
         """Reset all leases to their full TTL, and pause them. This visits every lease."""
         for lease_id, lease in self.iter_snapshot():
             is_sharded = self.shard_of_lease(lease_id) != NO_SHARD
-            expires_at_ms = PAUSE_OFFSET_MS + lease.ttl_ms if is_sharded else PAUSED_WITHOUT_SHARD_MS
+            expires_at_ms = PAUSE_OFFSET_MS + lease.ttl_ms if is_sharded else PAUSED_UNSHARDED_EXPIRY_MS
             self._write_lease(lease_id, lease._replace(expires_at_ms=expires_at_ms))
 
     def resume_shard(self, shard: int, time_ms: int) -> None:
         """Resume the shard's leases if they are paused. Their remaining time counts from ``time_ms``."""
         if self.is_shard_paused(shard):
-            self._shifts_ms[shard] += time_ms - PAUSE_OFFSET_MS
+            self._shift_ms_by_shard[shard] += time_ms - PAUSE_OFFSET_MS
             if shard in self._shard_expiry_indexes:
                 earliest = _peek_earliest_expiry(self._shard_expiry_indexes[shard])
                 if earliest is not None:
                     base_expiry_ms, _ = earliest
-                    self._bring_next_expiry_forward(shard, base_expiry_ms)
+                    self._update_next_expiry_if_earlier(shard, base_expiry_ms)
 
     # -- rows and expiry indexes ---------------------------------------------------------------------------
 
     def _iter_leases(self, rows_by_id: OrderedRows, first_id: int) -> Iterator[tuple[int, Lease]]:
         # Not a generator function, so that the shifts are copied now instead of when iteration starts.
-        shifts_ms = self._shifts_ms.copy()
+        shifts_ms = self._shift_ms_by_shard.copy()
         rows = (
             (int.from_bytes(key) - _UNSIGNED_BIAS, row)
             for key, row in rows_by_id.iter_ascending(_encode_lease_id(first_id))
@@ -312,8 +312,8 @@ class LeaseTable:
             return Lease(ttl_ms, base_expiry_ms, is_implicit, _decode_user(row))
         shard = self.shard_of_lease(lease_id)
         expires_at_ms = base_expiry_ms + shifts_ms.get(shard, 0)
-        if shard == NO_SHARD and expires_at_ms > MAX_TIME_MS:
-            expires_at_ms = PAUSED_WITHOUT_SHARD_MS
+        if shard == NO_SHARD and expires_at_ms > MAX_UNPAUSED_TIME_MS:
+            expires_at_ms = PAUSED_UNSHARDED_EXPIRY_MS
         return Lease(ttl_ms, expires_at_ms, is_implicit, _decode_user(row))
 
     def _write_lease(self, lease_id: int, lease: Lease) -> None:
@@ -322,11 +322,11 @@ class LeaseTable:
         Writing a paused lease pauses its shard.
         """
         ttl_ms, expires_at_ms, is_implicit, user = lease
-        is_lease_paused = expires_at_ms > MAX_TIME_MS
+        is_lease_paused = expires_at_ms > MAX_UNPAUSED_TIME_MS
         if is_lease_paused:
             # ``shard_of_lease`` may be wrong here: a snapshot's leases are loaded before it is known whether
             # the store is sharded. The expiry time shows whether the lease has a shard.
-            if expires_at_ms == PAUSED_WITHOUT_SHARD_MS:
+            if expires_at_ms == PAUSED_UNSHARDED_EXPIRY_MS:
                 shard = NO_SHARD
                 expires_at_ms = PAUSE_OFFSET_MS + ttl_ms
             else:
@@ -337,8 +337,8 @@ class LeaseTable:
         else:
             shard = self.shard_of_lease(lease_id)
             # The shift applies if the shard has been paused and resumed.
-            is_shifted = shard in self._shifts_ms and not self.is_shard_paused(shard)
-        base_expiry_ms = expires_at_ms - self._shifts_ms[shard] if is_shifted else expires_at_ms
+            is_shifted = shard in self._shift_ms_by_shard and not self.is_shard_paused(shard)
+        base_expiry_ms = expires_at_ms - self._shift_ms_by_shard[shard] if is_shifted else expires_at_ms
 
         # Add or replace the row.
         encoded_id = _encode_lease_id(lease_id)
@@ -365,11 +365,11 @@ class LeaseTable:
             self._shard_expiry_indexes[shard] = OrderedRows()
         self._shard_expiry_indexes[shard].add(_encode_expiry_key(base_expiry_ms, lease_id), b"")
         if not self.is_shard_paused(shard):
-            self._bring_next_expiry_forward(shard, base_expiry_ms)
+            self._update_next_expiry_if_earlier(shard, base_expiry_ms)
 
-    def _bring_next_expiry_forward(self, shard: int, base_expiry_ms: int) -> None:
+    def _update_next_expiry_if_earlier(self, shard: int, base_expiry_ms: int) -> None:
         """Bring the shard's and the table's next expiry times forward, if this lease expires sooner."""
-        expires_at_ms = base_expiry_ms + self._shifts_ms[shard]
+        expires_at_ms = base_expiry_ms + self._shift_ms_by_shard[shard]
         self._next_expiry_at_ms_by_shard[shard] = min(
             expires_at_ms, self._next_expiry_at_ms_by_shard.get(shard, expires_at_ms)
         )

@@ -17,7 +17,7 @@ from raftkv.state_machine.store.row import unpack_header
 _pack_revision = Struct(">Q").pack
 
 
-class LockOrderIndex:
+class LockQueueIndex:
     """An index of lock entries. A lock is identified by the ``prefix`` that its entries' keys share."""
 
     def __init__(self) -> None:
@@ -45,14 +45,14 @@ class LockOrderIndex:
         if size_bytes:
             self._bytes_by_prefix[prefix] = size_bytes
 
-    def create_draft(self) -> LockOrderIndex:
+    def create_draft(self) -> LockQueueIndex:
         """Return a copy for staging changes that readers must not see yet (see ``CopyOnWriteRows``)."""
-        draft = LockOrderIndex()
+        draft = LockQueueIndex()
         draft._keys = CopyOnWriteRows(self._keys)
         draft._bytes_by_prefix = self._bytes_by_prefix.copy()
         return draft
 
-    def publish_draft(self, draft: LockOrderIndex) -> None:
+    def publish_draft(self, draft: LockQueueIndex) -> None:
         self._keys.publish_draft(draft._keys)
         self._bytes_by_prefix = draft._bytes_by_prefix
 

@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from raftkv.state_machine.store.ring import shard_of_key
-from raftkv.state_machine.store.row import FIRST_KEY, MAX_REVISION, to_client_key
+from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, MAX_REVISION, to_client_key
 from raftkv.state_machine.store.store import Store, prefix_end
 
 LOCK = b"\x00lock/"
@@ -106,7 +106,7 @@ def find_blockers(mode: LockMode, earlier: Iterable[LockEntry]) -> list[LockEntr
     max_holders = _max_holders(mode)
     predecessors: list[LockEntry] = []
     for entry in earlier:
-        if not _is_same_mode_family(entry.mode, mode):
+        if not _are_modes_compatible(entry.mode, mode):
             return [entry]
         predecessors.append(entry)
         if len(predecessors) >= max_holders:
@@ -128,14 +128,14 @@ def count_holders(entries: Iterable[LockEntry]) -> int:
         mode = entry.mode
         if holder_count >= _max_holders(mode):
             break
-        if previous_mode is not None and not _is_same_mode_family(mode, previous_mode):
+        if previous_mode is not None and not _are_modes_compatible(mode, previous_mode):
             break
         holder_count += 1
         previous_mode = mode
     return holder_count
 
 
-def _is_same_mode_family(mode: LockMode, other_mode: LockMode) -> bool:
+def _are_modes_compatible(mode: LockMode, other_mode: LockMode) -> bool:
     return mode == other_mode or (is_semaphore(mode) and is_semaphore(other_mode))
 
 
@@ -196,14 +196,14 @@ class LockQueue:
 def to_ordinary_key_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None] | None:
     """Return the range of ordinary (non-reserved) keys that decides a range's permissions and shard.
 
-    - A range of ordinary keys, which start at ``FIRST_KEY``, maps to itself.
+    - A range of ordinary keys, which start at ``FIRST_CLIENT_KEY``, maps to itself.
     - The entries of the lock ``x`` map to the single key ``x``.
     - The entries of all locks (or all elections, or all services) map to all ordinary keys.
     - Any other range of reserved keys maps to None.
 
     An ``end`` of None means no upper bound.
     """
-    if start >= FIRST_KEY:
+    if start >= FIRST_CLIENT_KEY:
         return start, end
     for kind in (LOCK, ELECTION, SERVICE):
         if not start.startswith(kind) or end is None:
@@ -212,7 +212,7 @@ def to_ordinary_key_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes
         if end > kind_end:
             continue
         if (start, end) == (kind, kind_end):
-            return FIRST_KEY, None
+            return FIRST_CLIENT_KEY, None
         name, separator, _ = start[len(kind) :].partition(b"\0")
         lock_range_end = kind + name + b"\x01"
         if name and separator and end <= lock_range_end:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from raftkv.state_machine.store.ordered import OrderedRows
-from raftkv.state_machine.store.row import FIRST_KEY, Item, to_client_key, unpack_item
+from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, Item, to_client_key, unpack_item
 from raftkv.state_machine.store.store import Store, prefix_end
 
 # Processing this many changes takes a few milliseconds.
@@ -35,12 +35,12 @@ class ListingPage:
     items: list[tuple[bytes, Item]]
     folders: list[bytes]
     # The start of the next page, or its exclusive end when listing in reverse. None on the last page.
-    next_bound: bytes | None
+    resume_key: bytes | None
     # The size of the page's keys and values.
     size_bytes: int = 0
     # Whether reading stopped early, after skipping too many keys. Call ``read_page`` again with
-    # ``next_bound``.
-    hit_skip_limit: bool = False
+    # ``resume_key``.
+    is_interrupted: bool = False
 
 
 class RangeReader:
@@ -74,7 +74,7 @@ class RangeReader:
         # How many more keys the range has now than at ``revision``.
         self._key_count_delta = 0
 
-    def override_rows(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
+    def preload_old_rows(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Substitute these earlier rows for the store's rows. A row is None if the key didn't exist.
 
         Call this before any other method, and don't use ``count`` afterwards.
@@ -132,29 +132,29 @@ class RangeReader:
         self,
         limit: int,
         *,
-        bound: bytes | None = None,
+        resume_key: bytes | None = None,
         reverse: bool = False,
         delimiter: bytes = b"",
         prefix: bytes = b"",
         max_bytes: int | None = None,
         keys_only: bool = False,
     ) -> ListingPage:
-        """Read up to ``limit`` items and folders, starting at ``bound``: the previous page's ``next_bound``.
+        """Read up to ``limit`` items and folders, starting at ``resume_key``: the previous page's ``resume_key``.
 
         The page ends early if its keys and values would exceed ``max_bytes``, but the first element is exempt
-        from that limit. A page with ``hit_skip_limit`` may be empty even though more keys follow.
+        from that limit. A page with ``is_interrupted`` may be empty even though more keys follow.
 
         A *folder* is a common prefix of keys, ending at the first ``delimiter`` after ``prefix`` (see
-        ``extract_folder``). The keys within a folder are skipped without being visited.
+        ``extract_folder_prefix``). The keys within a folder are skipped without being visited.
         """
         items: list[tuple[bytes, Item]] = []
         folders: list[bytes] = []
         size_bytes = 0
         skipped_count = 0
-        next_bound: bytes | None = bound
-        if bound is None:
-            bound = self._end if reverse else self._start
-        rows = self._iter_rows(bound, reverse=reverse)
+        next_bound: bytes | None = resume_key
+        if resume_key is None:
+            resume_key = self._end if reverse else self._start
+        rows = self._iter_rows(resume_key, reverse=reverse)
         while (pair := next(rows, None)) is not None:
             key, row = pair
             if row == _ABSENT:
@@ -162,9 +162,9 @@ class RangeReader:
                 next_bound = key if reverse else key + b"\0"
                 skipped_count += 1
                 if skipped_count == _MAX_SKIPPED_KEYS:
-                    return ListingPage(items, folders, next_bound, size_bytes, hit_skip_limit=True)
+                    return ListingPage(items, folders, next_bound, size_bytes, is_interrupted=True)
                 continue
-            folder = extract_folder(key, prefix, delimiter) if delimiter else None
+            folder = extract_folder_prefix(key, prefix, delimiter) if delimiter else None
             item = _EMPTY_ITEM if keys_only or folder is not None else unpack_item(row)
             added_bytes = len(key) + len(item.value) if folder is None else len(folder)
             count = len(items) + len(folders)
@@ -185,15 +185,15 @@ class RangeReader:
         return ListingPage(items, folders, None, size_bytes)
 
     def read_rows(
-        self, limit: int, bound: bytes | None, *, reverse: bool
+        self, limit: int, resume_key: bytes | None, *, reverse: bool
     ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
         """Return up to ``limit`` (key, row) pairs, and the bound for the next call (None at the end).
 
         Unlike ``read_page``, this copies no values. More rows may follow even if the list is empty.
         """
-        if bound is None:
-            bound = self._end if reverse else self._start
-        rows = list(islice(self._iter_rows(bound, reverse=reverse), limit))
+        if resume_key is None:
+            resume_key = self._end if reverse else self._start
+        rows = list(islice(self._iter_rows(resume_key, reverse=reverse), limit))
         next_bound = None
         if len(rows) == limit:
             last_key, _ = rows[-1]
@@ -216,13 +216,13 @@ class RangeReader:
         return _merge_old_rows(rows, old_rows, reverse)
 
 
-def extract_folder(key: bytes, prefix: bytes, delimiter: bytes) -> bytes | None:
+def extract_folder_prefix(key: bytes, prefix: bytes, delimiter: bytes) -> bytes | None:
     """Return a stored key up to and including the first ``delimiter`` after ``prefix``, or None.
 
-    A client key's leading NUL is stored in escaped form, as ``FIRST_KEY``. ``prefix`` and ``delimiter`` are
+    A client key's leading NUL is stored in escaped form, as ``FIRST_CLIENT_KEY``. ``prefix`` and ``delimiter`` are
     matched against the unescaped key, which must start with ``prefix``.
     """
-    client_key = to_client_key(key) if key.startswith(FIRST_KEY) else key
+    client_key = to_client_key(key) if key.startswith(FIRST_CLIENT_KEY) else key
     index = client_key.find(delimiter, len(prefix))
     if index < 0:
         return None

@@ -27,7 +27,7 @@ from typing import NamedTuple
 
 # The smallest client key, in its stored form. Lower keys are reserved for accounts, locks, elections,
 # services and shards (docs/decisions/10-state-machine.md).
-FIRST_KEY = b"\x00\xff"
+FIRST_CLIENT_KEY = b"\x00\xff"
 # The prefix of users, roles and tokens.
 ACCOUNTS_PREFIX = b"\x00auth/"
 # An upper bound that revisions never reach. Snapshots with larger revisions are rejected.
@@ -47,7 +47,7 @@ _FLAGS_OFFSET = _HEADER_BYTES - 1
 _HAS_LEASE_IN_BYTE = _HAS_LEASE >> 24
 
 # Creates a named tuple twice as fast as calling its class.
-new_tuple = tuple.__new__
+new_named_tuple = tuple.__new__
 pack_header = _HEADER.pack
 _unpack_lease: Callable[[bytes, int], tuple[int]] = _LEASE.unpack_from
 unpack_header: Callable[[bytes], tuple[int, int, int, int]] = _HEADER.unpack_from
@@ -57,10 +57,10 @@ def to_stored_key(key: bytes) -> bytes:
     """Escape a leading NUL in a client's key, so that it can't collide with a reserved key.
 
     All layers below the APIs use this form. It preserves order and non-empty prefixes, so it also works for
-    range bounds. b"" maps to ``FIRST_KEY``.
+    range bounds. b"" maps to ``FIRST_CLIENT_KEY``.
     """
     # ``key[0]`` is 0 for a leading NUL: b"a" is stored unchanged, and b"\0a" as b"\0\xffa".
-    return key if key and key[0] else FIRST_KEY + key[1:]
+    return key if key and key[0] else FIRST_CLIENT_KEY + key[1:]
 
 
 def to_client_key(key: bytes) -> bytes:
@@ -68,14 +68,14 @@ def to_client_key(key: bytes) -> bytes:
 
     Loops over many keys avoid the call with ``key if key[0] else to_client_key(key)``.
     """
-    if key < FIRST_KEY:
+    if key < FIRST_CLIENT_KEY:
         raise ValueError("a reserved key can't be shown to a client")
-    return key if key[0] else b"\0" + key[len(FIRST_KEY) :]
+    return key if key[0] else b"\0" + key[len(FIRST_CLIENT_KEY) :]
 
 
 def format_stored_key(key: bytes) -> str:
     """Format a stored key as text, for use in a message."""
-    return (key if key < FIRST_KEY else to_client_key(key)).decode("utf-8", "backslashreplace")
+    return (key if key < FIRST_CLIENT_KEY else to_client_key(key)).decode("utf-8", "backslashreplace")
 
 
 class Item(NamedTuple):
@@ -121,7 +121,7 @@ def unpack_mod_revision(row: bytes) -> int:
 def unpack_item(row: bytes) -> Item:
     create_revision, mod_revision, version, length_and_flags = unpack_header(row)
     if not length_and_flags:
-        return new_tuple(Item, (row[_HEADER_BYTES:], create_revision, mod_revision, version, None, 0))
+        return new_named_tuple(Item, (row[_HEADER_BYTES:], create_revision, mod_revision, version, None, 0))
     lease = 0
     content_type = None
     offset = _HEADER_BYTES
@@ -134,7 +134,7 @@ def unpack_item(row: bytes) -> Item:
         content_type_bytes = (length_and_flags & _LENGTH_MASK) - 1
         content_type = row[offset : offset + content_type_bytes].decode()
         offset += content_type_bytes
-    return new_tuple(Item, (row[offset:], create_revision, mod_revision, version, content_type, lease))
+    return new_named_tuple(Item, (row[offset:], create_revision, mod_revision, version, content_type, lease))
 
 
 def value_offset(row: bytes) -> int:
@@ -157,7 +157,7 @@ def value_offset_from_length_and_flags(length_and_flags: int) -> int:
 
 def without_value(item: Item) -> Item:
     """Return ``item`` with an empty value, for a keys-only range."""
-    return new_tuple(Item, (b"", *item[1:]))
+    return new_named_tuple(Item, (b"", *item[1:]))
 
 
 def has_lease(row: bytes) -> bool:

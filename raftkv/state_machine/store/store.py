@@ -15,10 +15,10 @@ from itertools import compress
 
 from raftkv.state_machine.store.history import Change, ChangeHistory
 from raftkv.state_machine.store.leased_keys import LeasedKeyIndex
-from raftkv.state_machine.store.lock_order import LockOrderIndex
+from raftkv.state_machine.store.lock_order import LockQueueIndex
 from raftkv.state_machine.store.ordered import CopyOnWriteRows, OrderedRows
 from raftkv.state_machine.store.row import (
-    FIRST_KEY,
+    FIRST_CLIENT_KEY,
     Item,
     has_lease,
     pack_header,
@@ -81,7 +81,7 @@ class Store:
         # The leases that have just lost their last key. The state machine processes and clears this list.
         self.emptied_leases: list[int] = []
         # Each lock's holders and waiters, in creation order.
-        self.lock_order = LockOrderIndex()
+        self.lock_order = LockQueueIndex()
         # Called with new changes, always for complete revisions.
         self.on_changes: Callable[[list[Change]], None] = lambda changes: None
 
@@ -97,12 +97,12 @@ class Store:
     def get_row(self, key: bytes) -> OptionalRow:
         return self._rows.find_bucket(key).get(key)
 
-    def mod_revision(self, key: bytes) -> int:
+    def get_mod_revision(self, key: bytes) -> int:
         """Return the key's mod_revision, or 0 if the key doesn't exist."""
         row = self._rows.find_bucket(key).get(key)
         return 0 if row is None else unpack_mod_revision(row)
 
-    def get_at(self, key: bytes, revision: int) -> Item | None:
+    def get_at_revision(self, key: bytes, revision: int) -> Item | None:
         """Return the key's item at a current or past ``revision``, or None if it didn't exist then.
 
         Raises ``history.CompactedError`` if the history no longer reaches back that far.
@@ -221,7 +221,7 @@ class Store:
         if has_deletions:
             self.history.extend(changes)
         else:
-            self.history.extend_puts(changes)  # a faster ``extend``
+            self.history.extend_with_puts(changes)  # a faster ``extend``
         self.on_changes(changes)
         return results
 
@@ -311,7 +311,7 @@ class Store:
         if deleted_keys:
             self.history.extend(changes)
         else:
-            self.history.extend_puts(changes)
+            self.history.extend_with_puts(changes)
         return changes
 
     def import_rows(self, rows: Iterable[tuple[bytes, OptionalRow]]) -> list[OptionalRow]:
@@ -350,8 +350,8 @@ class Store:
             new_lease = 0 if new_row is None else unpack_lease_id(new_row)
             if not (old_lease or new_lease):
                 continue
-            # Keys below ``FIRST_KEY`` are reserved for internal use, which includes locks.
-            if key < FIRST_KEY:
+            # Keys below ``FIRST_CLIENT_KEY`` are reserved for internal use, which includes locks.
+            if key < FIRST_CLIENT_KEY:
                 self.lock_order.on_row_replaced(
                     key, old_row if old_lease else None, new_row if new_lease else None
                 )

@@ -104,8 +104,8 @@ class Watcher:
     """A watch on the keys in [start, end), created by a ``WatchHub``. An ``end`` of None means unbounded."""
 
     __slots__ = (
-        "_backdated_change_count",
         "_hub",
+        "_initial_backdated_change_count",
         "_large_revision_search",
         "_own_position",
         "end",
@@ -130,7 +130,7 @@ class Watcher:
         # All watchers of the same key, prefix or range. Set by the hub.
         self.group: _WatcherSet = {}
         self._hub = hub
-        self._backdated_change_count = hub.store.backdated_change_count
+        self._initial_backdated_change_count = hub.store.backdated_change_count
         # None while the watcher is up to date, and so shares the hub's position.
         self._own_position = position
         self._large_revision_search: _SearchProgress | None = None
@@ -147,7 +147,7 @@ class Watcher:
         return self._hub.revision if self._own_position is None else self._own_position
 
     @property
-    def is_behind_in_memory_history(self) -> bool:
+    def are_next_changes_compacted(self) -> bool:
         """Whether the changes that the watcher needs next are no longer in memory."""
         return (
             self._large_revision_search is None and self.position < self._hub.store.history.compacted_revision
@@ -170,7 +170,7 @@ class Watcher:
         """
         self._hub.poll_changes()
         self.is_woken = False
-        if self._backdated_change_count != self._hub.store.backdated_change_count:
+        if self._initial_backdated_change_count != self._hub.store.backdated_change_count:
             raise CompactedError(self._hub.revision)
         if self._own_position is None:
             return PullResult([], has_more=False)
@@ -241,7 +241,7 @@ class Watcher:
 
 @dataclass(slots=True)
 class _KeySubscription:
-    """The key and callback registered with ``WatchHub.subscribe_key``. The defaults do nothing."""
+    """The key and callback registered with ``WatchHub.set_key_subscription``. The defaults do nothing."""
 
     key: bytes = b""
     mod_revision: int = 0
@@ -277,7 +277,7 @@ class WatchHub:
         self._prefix_groups_by_length: dict[int, dict[bytes, _WatcherSet]] = {}
         self._range_groups: dict[tuple[bytes, bytes | None], _WatcherSet] = {}
         self._wake_queue: deque[Watcher] = deque()
-        # Whether ``_wake_next_watchers`` is scheduled or running.
+        # Whether ``_process_wake_queue`` is scheduled or running.
         self._is_waking = False
 
     def __len__(self) -> int:
@@ -348,13 +348,13 @@ class WatchHub:
         else:
             del self._range_groups[start, watcher.end]
 
-    def subscribe_key(self, key: bytes, callback: Callable[[], None]) -> None:
+    def set_key_subscription(self, key: bytes, callback: Callable[[], None]) -> None:
         """Call ``callback`` whenever ``key`` may have changed, before any watcher is woken.
 
         There is only one subscription, so this replaces the previous one. Unlike a watcher, a subscription
         has a small fixed cost per ``poll_changes``, and no cost per change to other keys.
         """
-        self._subscription = _KeySubscription(key, self.store.mod_revision(key), callback)
+        self._subscription = _KeySubscription(key, self.store.get_mod_revision(key), callback)
 
     # -- changes -------------------------------------------------------------------------------------------
 
@@ -394,33 +394,33 @@ class WatchHub:
         previous_revision = self.revision
         self.revision = revision
         subscription = self._subscription
-        mod_revision = self.store.mod_revision(subscription.key)
+        mod_revision = self.store.get_mod_revision(subscription.key)
         if subscription.mod_revision != mod_revision:
             subscription.mod_revision = mod_revision
             subscription.callback()
         if self._watchers:
-            self._notify_watchers(previous_revision, revision)
+            self._wake_affected_watchers(previous_revision, revision)
 
-    def _notify_watchers(self, previous_revision: int, revision: int) -> None:
+    def _wake_affected_watchers(self, previous_revision: int, revision: int) -> None:
         """Wake the watchers whose keys may have changed after ``previous_revision``, up to ``revision``."""
         try:
             changes = self.changes_since(previous_revision)
         except CompactedError:
             # The history no longer shows which keys changed, so wake every watcher.
-            self._notify_group(self._watchers, previous_revision + 1, revision)
+            self._wake_group(self._watchers, previous_revision + 1, revision)
             return
         lookups_per_change = 1 + len(self._prefix_groups_by_length)
         max_examined = min(_MAX_CHANGES_PER_POLL, max(1, _MAX_LOOKUPS_PER_POLL // lookups_per_change))
         examined = list(islice(changes, max_examined + 1))
         # If there are too many changes to examine, as after installing a snapshot, wake every watcher.
         if len(examined) > max_examined:
-            self._notify_group(self._watchers, examined[0][_REVISION], revision)
+            self._wake_group(self._watchers, examined[0][_REVISION], revision)
             return
-        self._notify_key_and_prefix_groups(examined)
+        self._wake_key_and_prefix_groups(examined)
         if self._range_groups:
-            self._notify_range_groups(examined, revision)
+            self._wake_range_groups(examined, revision)
 
-    def _notify_key_and_prefix_groups(self, changes: list[Change]) -> None:
+    def _wake_key_and_prefix_groups(self, changes: list[Change]) -> None:
         """Wake each affected group only once, because it may have thousands of watchers and changes."""
         # Each group's (first, last) changed revision. Groups aren't hashable, so one watcher represents each.
         revision_spans: dict[Watcher, tuple[int, int]] = {}
@@ -434,16 +434,16 @@ class WatchHub:
                 first_revision = revision if span is None else span[0]
                 revision_spans[representative] = first_revision, revision
         for representative, (first_revision, last_revision) in revision_spans.items():
-            self._notify_group(representative.group, first_revision, last_revision)
+            self._wake_group(representative.group, first_revision, last_revision)
 
-    def _notify_range_groups(self, changes: list[Change], last_revision: int) -> None:
+    def _wake_range_groups(self, changes: list[Change], last_revision: int) -> None:
         """Wake the groups whose range contains a changed key."""
         changed_keys = sorted([key for _, key, _, _ in changes])
         for (start, end), group in self._range_groups.items():
             index = bisect_left(changed_keys, start)
             if index < len(changed_keys) and (end is None or changed_keys[index] < end):
                 first_revision = changes[0][_REVISION]
-                self._notify_group(group, first_revision, last_revision)
+                self._wake_group(group, first_revision, last_revision)
 
     def _iter_matching_groups(self, key: bytes) -> Iterator[_WatcherSet]:
         """Yield the groups that watch ``key`` or a prefix of it. Range watches aren't included."""
@@ -453,7 +453,7 @@ class WatchHub:
             if (group := groups.get(key[:length])) is not None:
                 yield group
 
-    def _notify_group(self, group: _WatcherSet, first_revision: int, last_revision: int) -> None:
+    def _wake_group(self, group: _WatcherSet, first_revision: int, last_revision: int) -> None:
         """Schedule wake-ups for a group whose keys may have changed in this inclusive range of revisions."""
         for watcher in group:
             if watcher.mark_changed(first_revision, last_revision):
@@ -479,9 +479,9 @@ class WatchHub:
         self._wake_queue.append(watcher)
         if not self._is_waking:
             self._is_waking = True
-            self._call_soon(self._wake_next_watchers)
+            self._call_soon(self._process_wake_queue)
 
-    def _wake_next_watchers(self) -> None:
+    def _process_wake_queue(self) -> None:
         for _ in range(min(_MAX_WATCHERS_WOKEN_PER_CALL, len(self._wake_queue))):
             watcher = self._wake_queue.popleft()
             watcher.is_in_wake_queue = False
@@ -490,4 +490,4 @@ class WatchHub:
                 watcher.wake()
         self._is_waking = bool(self._wake_queue)
         if self._is_waking:
-            self._call_soon(self._wake_next_watchers)
+            self._call_soon(self._process_wake_queue)

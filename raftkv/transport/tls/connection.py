@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Protocol
 
-from raftkv.transport.tls.trust import NodeSslContext
+from raftkv.transport.tls.trust import TrustTrackingSslContext
 
 # The maximum plaintext size of a TLS record.
 _MAX_RECORD_BYTES = 16_384
@@ -144,17 +144,17 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._tcp_transport.resume_reading()
         try:
             self._ssl_object.do_handshake()
-            if isinstance(self._context, NodeSslContext):
+            if isinstance(self._context, TrustTrackingSslContext):
                 self._context.trust_tracker.verify_and_track(self, self._context.ca_bundle)
         except ssl.SSLWantReadError:
-            self.flush()
+            self.flush_encrypted_data()
             return
         except (ssl.SSLError, OSError) as error:
             # The outgoing buffer contains a TLS alert with the reason.
             self._reject_handshake(self._outgoing_bio.read())
             self._callbacks.on_handshake_failed(self, error)
             return
-        self.flush()
+        self.flush_encrypted_data()
         self._is_open = True
         self._app_protocol = self._callbacks.on_handshake_complete(self)
         self._app_protocol.connection_made(self)
@@ -193,12 +193,12 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         except OSError as error:
             # The data is corrupt, or the client rejected our certificate. Send any TLS alert, and abort.
             self._error = error
-            self.flush()
+            self.flush_encrypted_data()
             self.abort()
             return
         # Reading produces output if the client requested a key update.
         if self._outgoing_bio.pending:
-            self.flush()
+            self.flush_encrypted_data()
         if plaintext:
             self._app_protocol.data_received(plaintext)
         if self._has_received_eof:
@@ -243,7 +243,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_open = False
-        if isinstance(self._context, NodeSslContext):
+        if isinstance(self._context, TrustTrackingSslContext):
             self._context.trust_tracker.untrack(self)
         self._free_ssl_object()
         if self._app_protocol is not None:
@@ -335,7 +335,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             records.append(self._outgoing_bio.read())
         self._tcp_transport.writelines(records)
 
-    def flush(self) -> None:
+    def flush_encrypted_data(self) -> None:
         """Write any pending encrypted data to the socket."""
         if self._outgoing_bio.pending:
             self._tcp_transport.write(self._outgoing_bio.read())
@@ -356,7 +356,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             # ``unwrap`` raises because it expects the client's close_notify, which we don't wait for.
             with suppress(ssl.SSLError, OSError):
                 self._ssl_object.unwrap()
-            self.flush()
+            self.flush_encrypted_data()
 
     def close(self) -> None:
         """Close the connection once all buffered data is sent."""

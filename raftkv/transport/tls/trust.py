@@ -34,7 +34,7 @@ class CaBundle(NamedTuple):
     expiry_times_s: tuple[float, ...]  # the Unix time at which each CA expires
 
 
-class NodeSslContext(ssl.SSLContext):
+class TrustTrackingSslContext(ssl.SSLContext):
     """An SSL context whose connections stay open only while ``trust_tracker`` trusts them."""
 
     ca_bundle: CaBundle
@@ -64,28 +64,28 @@ class ConnectionTrustTracker:
     def verify_and_track(self, connection: asyncio.BaseTransport, ca_bundle: CaBundle) -> None:
         """Track an incoming connection after its handshake, if the client presented a certificate.
 
-        Raises ``ssl.SSLError`` if ``verify_certificate`` rejects the certificate.
+        Raises ``ssl.SSLError`` if ``recheck_certificate`` rejects the certificate.
         """
         if certificate := connection.get_extra_info("peercert"):
-            verification = self.verify_certificate(certificate, ca_bundle)
+            verification = self.recheck_certificate(certificate, ca_bundle)
             self._connections[connection] = verification
             self._next_expiry_at_s = min(self._next_expiry_at_s, verification.expires_at_s)
 
-    def verify_certificate(self, certificate: Certificate, ca_bundle: CaBundle) -> _VerificationRecord:
+    def recheck_certificate(self, certificate: Certificate, ca_bundle: CaBundle) -> _VerificationRecord:
         """Recheck a certificate that passed the handshake. Raises ``ssl.SSLError`` if it is invalid."""
         now_s = time.time()
         certificate_expires_at_s = ssl.cert_time_to_seconds(certificate["notAfter"])
         # An expired certificate can pass the handshake through TLS 1.2 session resumption.
         if certificate_expires_at_s <= now_s:
             raise ssl.SSLCertVerificationError(_SSL_ERRNO, "certificate has expired")
-        if not self._trusts_all_cas(ca_bundle):
+        if not self._is_bundle_still_trusted(ca_bundle):
             raise ssl.SSLCertVerificationError(_SSL_ERRNO, "a CA was removed during the handshake")
         ca_expiry_times_s = (expiry_s for expiry_s in ca_bundle.expiry_times_s if expiry_s > now_s)
         return _VerificationRecord(ca_bundle, min([certificate_expires_at_s, *ca_expiry_times_s]))
 
     def check_still_trusted(self, verification: _VerificationRecord) -> None:
         """Raise ``ssl.SSLError`` if the connection with this ``verification`` must be verified again."""
-        if not self._trusts_all_cas(verification.ca_bundle):
+        if not self._is_bundle_still_trusted(verification.ca_bundle):
             raise ssl.SSLCertVerificationError(_SSL_ERRNO, "a CA was removed")
         if verification.expires_at_s <= self._expiry_checked_at_s:
             raise ssl.SSLCertVerificationError(_SSL_ERRNO, "its certificate or a CA has expired")
@@ -99,7 +99,7 @@ class ConnectionTrustTracker:
         untrusted = [
             connection
             for connection, verification in self._connections.items()
-            if not self._trusts_all_cas(verification.ca_bundle)
+            if not self._is_bundle_still_trusted(verification.ca_bundle)
         ]
         self._close_connections(untrusted, "a CA was removed")
 
@@ -118,7 +118,7 @@ class ConnectionTrustTracker:
             (verification.expires_at_s for verification in self._connections.values()), default=inf
         )
 
-    def _trusts_all_cas(self, ca_bundle: CaBundle) -> bool:
+    def _is_bundle_still_trusted(self, ca_bundle: CaBundle) -> bool:
         return self._trusted_cas is None or ca_bundle.certificates <= self._trusted_cas.certificates
 
     def _close_connections(self, connections: list[asyncio.BaseTransport], reason: str) -> None:
@@ -130,7 +130,7 @@ class ConnectionTrustTracker:
 
 
 class OutgoingSslObject(ssl.SSLObject):
-    """The SSL object for the outgoing connections of a ``NodeSslContext``.
+    """The SSL object for the outgoing connections of a ``TrustTrackingSslContext``.
 
     The handshake fails unless the server presents a node certificate. Reads and writes fail once that
     certificate is no longer trusted.
@@ -146,8 +146,8 @@ class OutgoingSslObject(ssl.SSLObject):
             raise ssl.SSLCertVerificationError(
                 _SSL_ERRNO, f"the certificate of {name!r} isn't a node's: no {NODE_URI}"
             )
-        context = cast(NodeSslContext, self.context)
-        self._verification = context.trust_tracker.verify_certificate(certificate, context.ca_bundle)
+        context = cast(TrustTrackingSslContext, self.context)
+        self._verification = context.trust_tracker.recheck_certificate(certificate, context.ca_bundle)
 
     def read(self, len: int = 1024, buffer: Any = None) -> bytes:
         self._check_still_trusted()
@@ -159,4 +159,4 @@ class OutgoingSslObject(ssl.SSLObject):
 
     def _check_still_trusted(self) -> None:
         if self._verification is not None:
-            cast(NodeSslContext, self.context).trust_tracker.check_still_trusted(self._verification)
+            cast(TrustTrackingSslContext, self.context).trust_tracker.check_still_trusted(self._verification)

@@ -15,7 +15,7 @@ from typing import TypeVar
 from msgspec import EncodeError
 from msgspec.msgpack import Decoder, Encoder
 
-from raftkv.errors import format_one_line
+from raftkv.errors import format_error_line
 
 # The newest and oldest supported protocol versions.
 PROTOCOL_VERSION = 7
@@ -42,7 +42,7 @@ def encode(value: object, label: str, max_bytes: int) -> bytes:
     try:
         data = _ENCODER.encode(value)
     except (EncodeError, TypeError, ValueError, OverflowError) as error:
-        raise WireError(f"can't encode the {label}: {format_one_line(error, _MAX_CAUSE_CHARS)}") from error
+        raise WireError(f"can't encode the {label}: {format_error_line(error, _MAX_CAUSE_CHARS)}") from error
     if len(data) > max_bytes:
         raise _make_size_limit_error(data, label, max_bytes)
     return data
@@ -56,7 +56,7 @@ def decode(decoder: Decoder[T], data: bytes, label: str, max_bytes: int) -> T:
         return decoder.decode(data)
     except Exception as error:
         # Invalid UTF-8, deep nesting and unhashable keys raise exceptions other than msgspec's own.
-        raise WireError(f"invalid {label}: {format_one_line(error, _MAX_CAUSE_CHARS)}") from error
+        raise WireError(f"invalid {label}: {format_error_line(error, _MAX_CAUSE_CHARS)}") from error
 
 
 def _make_size_limit_error(data: bytes, label: str, max_bytes: int) -> WireError:

@@ -6,7 +6,7 @@ from base64 import b64encode
 from dataclasses import dataclass
 from math import inf
 
-from raftkv.database.auth.accounts import TOKEN_PREFIX, _hash_secret, _make_row_put
+from raftkv.database.auth.accounts import TOKEN_PREFIX, _hash_secret, _make_put_operation
 from raftkv.database.auth.passwords import _scrypt
 from raftkv.database.auth.permissions import Action, Permission
 from raftkv.state_machine.commands.commands import encode
@@ -66,7 +66,9 @@ async def _create(node: RestNode) -> Accounts:
     token, expired = await accounts.create_token("admin", ttl_s=None, description="", deadline=inf)
     fields = token._replace(expires_s=1)._asdict()
     del fields["id"]
-    await node.service.propose(encode_txn([], [encode(_make_row_put(TOKEN_PREFIX, token.id, fields))], []))
+    await node.service.propose(
+        encode_txn([], [encode(_make_put_operation(TOKEN_PREFIX, token.id, fields))], [])
+    )
     other = tokens["reader"].rpartition("~")[2]
     return Accounts(
         {name: bearer(token) for name, token in tokens.items()},

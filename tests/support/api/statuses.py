@@ -8,7 +8,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv.consensus.types import NodeId
 from raftkv.database.status import HealthIndicators
-from raftkv.server.warnings import bootstrap_warnings, collect_warnings
+from raftkv.server.warnings import build_bootstrap_warnings, collect_warnings
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
 
@@ -72,7 +72,7 @@ _HEALTHY: HealthIndicators = {
 def warnings_with(fields: dict[str, Any]) -> dict[str, str]:
     """The warnings of a node that is healthy, except for what ``fields`` of its status say."""
     status = cast(HealthIndicators, _HEALTHY | fields)
-    return bootstrap_warnings(status["node"], fields.get("waiting_for", {})) | collect_warnings(status)
+    return build_bootstrap_warnings(status["node"], fields.get("waiting_for", {})) | collect_warnings(status)
 
 
 def scraped(node: RestNode, client: Connection, **status: Any) -> dict[tuple[str, ...], float]:

@@ -10,8 +10,8 @@ from typing import Any
 from raftkv.archive import backfill
 from raftkv.archive.archive import Archive
 from raftkv.archive.file import ArchiveFile
-from raftkv.archive.records import ArchiveReport
-from raftkv.archive.watchdog import ThreadExecutorProtocol
+from raftkv.archive.records import PeerArchiveReport
+from raftkv.archive.watchdog import ArchiveThreadExecutor
 from raftkv.consensus.types import NodeId
 from raftkv.database.listing import RangeView
 from raftkv.database.watching import Change, Watch
@@ -43,7 +43,7 @@ class Archived(Driven):
         path: Path,
         machine: KvMachine | None = None,
         max_bytes: int = 1 << 30,
-        thread: ThreadExecutorProtocol | None = None,
+        thread: ArchiveThreadExecutor | None = None,
     ) -> None:
         """The prefix ``busy/`` gives way."""
         super().__init__()
@@ -107,7 +107,9 @@ def fetching(node: Archived, *others: Archived | None) -> asyncio.Task[None]:
 
     names = [NodeId(str(each)) for each in range(len(others))]
 
-    def reports() -> dict[NodeId, ArchiveReport]:
-        return {name: each.archive.build_report() for name, each in zip(names, others, strict=True) if each}
+    def reports() -> dict[NodeId, PeerArchiveReport]:
+        return {
+            name: each.archive.build_peer_report() for name, each in zip(names, others, strict=True) if each
+        }
 
     return asyncio.create_task(backfill.run_backfill_loop(node.archive, lambda: names, ask, reports))

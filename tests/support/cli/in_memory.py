@@ -30,7 +30,7 @@ from tests.support.virtual_time import MemoryLoop, advance
 
 
 class _Runtime(EventLoopRuntime):
-    is_closed = False
+    is_rejecting_calls = False
 
     def ensure_task_started(self, task: object) -> None:
         """A task of an event loop has started already."""

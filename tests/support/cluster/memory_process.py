@@ -25,7 +25,7 @@ from raftkv.base.logs import redirect_logs
 from raftkv.config import Config
 from raftkv.errors import FatalNodeError
 from raftkv.server import process
-from raftkv.sim.world.internals import running_loop
+from raftkv.sim.world.internals import get_running_loop_or_none
 from raftkv.sim.world.loop import VirtualLoop
 from tests.support.virtual_time import MemoryLoop, Server
 
@@ -115,7 +115,7 @@ class MemoryProcess(VirtualLoop):
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if self.returncode != -signal.SIGKILL:
-            process.report_loop_error(self, context)
+            process.handle_loop_exception(self, context)
 
     async def create_connection(  # type: ignore[override]
         self, protocol_factory: Callable[[], Any], *, sock: int, **options: object
@@ -133,7 +133,7 @@ class MemoryProcess(VirtualLoop):
 
 
 def _config_of(arguments: Sequence[str]) -> Config:
-    with patch.object(process, "serve") as serve, patch("raftkv.base.logs.configure"):
+    with patch.object(process, "serve") as serve, patch("raftkv.base.logs.configure_logging"):
         cli.main(["serve", *arguments], standalone_mode=False)
     config: Config = serve.call_args.args[0]
     return config
@@ -141,7 +141,7 @@ def _config_of(arguments: Sequence[str]) -> Config:
 
 def _log(logger: object, level: str, event: EventDict) -> EventDict:
     """Write to the log of the process that is running."""
-    if isinstance(running := running_loop(), MemoryProcess) and level != "debug":
+    if isinstance(running := get_running_loop_or_none(), MemoryProcess) and level != "debug":
         traceback = {"exception": repr(event["exc_info"])} if event.get("exc_info") else {}
         running.print(json.dumps({**event, **traceback, "level": level}, default=str))
     raise DropEvent

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from raftkv.playground.relays import TcpRelay, route_through_new_relays
+from raftkv.playground.relays import TcpRelay, install_relays
 from tests.support.cluster.harness import Cluster, Node, running
 
 
@@ -53,7 +53,7 @@ async def running_with_relays(
 ) -> AsyncIterator[tuple[Cluster, Network]]:
     """Start a cluster whose nodes are connected by relays."""
     async with running(directory, size, options=options, start=False) as cluster:
-        relays = route_through_new_relays(cluster.nodes)
+        relays = install_relays(cluster.nodes)
         try:
             for relay in relays:
                 await relay.open()

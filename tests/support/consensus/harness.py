@@ -136,10 +136,10 @@ class Cluster:
             for envelope in ready.messages:
                 self.checks.message_left(envelope, server.disk.hard_state, server.disk.log)
                 self.send(envelope)
-            if ready.write is not None or (ready.promises and disk.queue):
-                disk.queue.append((ready.write, ready.promises, ready.write_id))
+            if ready.write is not None or (ready.messages_after_persist and disk.queue):
+                disk.queue.append((ready.write, ready.messages_after_persist, ready.write_id))
             else:
-                self._release(server, ready.promises)
+                self._release(server, ready.messages_after_persist)
             if ready.installed_snapshot is not None:
                 # NB: a newer one may be there, whose sender led no more when it had come whole.
                 covered = server.disk.snapshot[: ready.installed_snapshot.index]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from raftkv.consensus import ConsensusNode, Envelope
-from raftkv.consensus.ready import ChangeReplyWithTerm, ReadGrant
+from raftkv.consensus.ready import MembershipReplyWithTerm, ReadGrant
 from raftkv.consensus.types import NO_MEMBERS, Entry, Membership, NodeId
 from tests.support.consensus.disk import Disk
 
@@ -28,4 +28,4 @@ class Server:
     applied: list[Entry] = field(default_factory=list)
     grants: list[ReadGrant] = field(default_factory=list)
     membership: Membership = NO_MEMBERS  # what its snapshot says, or that it was founded with
-    replies: list[ChangeReplyWithTerm] = field(default_factory=list)  # to changes of members
+    replies: list[MembershipReplyWithTerm] = field(default_factory=list)  # to changes of members

@@ -69,7 +69,7 @@ class Single:
         self.applied += ready.committed
         sent = list(ready.messages)
         if self.instant_disk:
-            sent += ready.promises
+            sent += ready.messages_after_persist
             if ready.write is not None:
                 self.node.on_persisted(ready.write_id)
                 sent += self.end_turn()
@@ -77,7 +77,7 @@ class Single:
         elif ready.write is not None or self.unwritten:
             self.unwritten.append(ready)
         else:
-            sent += ready.promises
+            sent += ready.messages_after_persist
         return sent
 
     def write_done(self) -> list[Envelope]:
@@ -85,7 +85,7 @@ class Single:
         ready = self.unwritten.pop(0)
         if ready.write is not None:
             self.node.on_persisted(ready.write_id)
-        return [*ready.promises, *self.end_turn()]
+        return [*ready.messages_after_persist, *self.end_turn()]
 
     def receive(self, sender: str, message: Message, term: int | None = None) -> list[Envelope]:
         at = self.node.current_term if term is None else Term(term)

@@ -19,7 +19,7 @@ from raftkv.state_machine.commands.cost import (
     RANGE_COST,
     ROW_FETCH_COST,
     ROW_VISIT_COST,
-    SHORT_COMMAND_STEPS,
+    SHORT_COMMAND_COST,
     WRITE_KIB_COST,
     max_deletable_keys,
 )
@@ -47,13 +47,13 @@ LIMITS = replace(
 )
 _PUT = OPERATION_COST + CHANGE_COST
 _PUTS, _LARGE_PUTS = (
-    (SHORT_COMMAND_STEPS - OPERATION_COST) // _PUT,
-    (SHORT_COMMAND_STEPS - WRITE_KIB_COST * 1_550) // _PUT,
+    (SHORT_COMMAND_COST - OPERATION_COST) // _PUT,
+    (SHORT_COMMAND_COST - WRITE_KIB_COST * 1_550) // _PUT,
 )  # of a transaction that others hardly notice
-_RANGES = (SHORT_COMMAND_STEPS - OPERATION_COST) // (
+_RANGES = (SHORT_COMMAND_COST - OPERATION_COST) // (
     RANGE_COST + 2 * OPERATION_COST + ROW_VISIT_COST + ROW_FETCH_COST
 )
-_DELETED = max_deletable_keys(SHORT_COMMAND_STEPS, with_leases=True)
+_DELETED = max_deletable_keys(SHORT_COMMAND_COST, with_leases=True)
 _FULL_LEASES = {7: b"old/", 8: b"json/", 9: b"grpc/", 10: b"long/" + b"k" * 510}  # and their keys' prefixes
 _LEASE_OF_LOCKS = 11
 
@@ -255,7 +255,7 @@ def of_etcd(sizes: Sizes, transport: str) -> Iterator[Costly]:
     for name, most, size_bytes in (("puts", _PUTS, 1), ("large puts", _LARGE_PUTS, 1_550_000 // _LARGE_PUTS)):
         puts = [{"request_put": put(b"%b/%d" % (sizes.key(n), size_bytes), size_bytes)} for n in range(most)]
         yield call(f"txn of {name}", "kv/txn", success=puts)
-    rows = (SHORT_COMMAND_STEPS - 2 * RANGE_COST - 4 * OPERATION_COST) // (ROW_VISIT_COST + ROW_FETCH_COST)
+    rows = (SHORT_COMMAND_COST - 2 * RANGE_COST - 4 * OPERATION_COST) // (ROW_VISIT_COST + ROW_FETCH_COST)
     ranged = {"request_range": _prefix(b"ttl/") | {"limit": rows}}
     yield call("txn that writes and reads", "kv/txn", success=[{"request_put": put(b"one", 1)}, ranged])
     yield call("delete a prefix", "kv/deleterange", **_prefix(b"k/001%d" % is_json))

@@ -81,7 +81,7 @@ class Player:
                 self.answers.setdefault(ticket, []).append(answer)
             if ready.write is not None:
                 self.replica.node.on_persisted(ready.write_id)
-            self._check(*ready.messages, *ready.promises)
+            self._check(*ready.messages, *ready.messages_after_persist)
             if ready.write is None and not self.replica.needs_another_turn:
                 return
 

@@ -98,7 +98,7 @@ class Server:
                 if ready.write.entries:
                     first = ready.write.entries[0].index - self.boundary.index - 1
                     self.entries[first:] = ready.write.entries
-            for envelope in (*ready.messages, *ready.promises):
+            for envelope in (*ready.messages, *ready.messages_after_persist):
                 self.cluster.send(envelope)
             self.cluster.snapshots_due += [(self.name, peer) for peer in ready.snapshot_targets]
             for ticket, answer in self.replica.apply(ready):
@@ -121,7 +121,7 @@ class Server:
         self.boundary = boundary
 
     def receive_snapshot(self, sender: Server) -> None:
-        restoring = feed(self.replica.create_restorer(), sender.snapshot[1])
+        restoring = feed(self.replica.create_snapshot_restorer(), sender.snapshot[1])
         self.snapshot, self.membership = sender.snapshot, sender.membership
         term = sender.replica.node.current_term
         self.replica.install_snapshot(sender.name, term, sender.snapshot[0], sender.membership, restoring)

@@ -21,7 +21,7 @@ from raftkv.server.bootstrap.rules import (
 )
 from raftkv.sim.world.files import SimFileSystem
 from raftkv.storage.bootstrap import InitialClusterState, initialize_log, load_or_create_identity
-from raftkv.storage.identity import NodeIdentity, random_id
+from raftkv.storage.identity import NodeIdentity, generate_hex_id
 from raftkv.storage.startup import open_storage
 from tests.support.storage.samples import DIRECTORY
 
@@ -74,7 +74,7 @@ class Machine:
             identity,
             send_request=self.ask,
             create_log=begin,
-            generate_id=lambda: random_id(self.files),
+            generate_id=lambda: generate_hex_id(self.files),
         )
         self.task = asyncio.create_task(self.bootstrap.run())
 

@@ -80,7 +80,11 @@ async def shard(other: Node, client: AsyncClient) -> None:
     await add_group(other, client)
     await client._executor.call(Request("POST", "/v1/moves"))
     sharding = other._started_runtime.database.sharding
-    await until(lambda: sharding.shards and sum(map(bool, sharding.shards.served_shard_flags)) >= 8)
+    await until(
+        lambda: (
+            sharding.local_shard_state and sum(map(bool, sharding.local_shard_state.served_shard_flags)) >= 8
+        )
+    )
 
 
 ADVICE = "requires a client certificate"

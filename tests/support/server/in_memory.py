@@ -85,10 +85,10 @@ class MemoryDisk:
     def write(self, write: StorageWrite, on_durable: Callable[[], None]) -> None:
         self._put(partial(self._wal.append_and_sync, [write]), on_durable)
 
-    def finalize_and_remove_through(self, index: Index, on_done: Callable[[], None]) -> None:
-        self._put(partial(self._wal.finalize_and_remove_through, index), on_done)
+    def compact_through(self, index: Index, on_done: Callable[[], None]) -> None:
+        self._put(partial(self._wal.compact_through, index), on_done)
 
-    def discard_through(self, index: Index) -> None:
+    def force_discard_through(self, index: Index) -> None:
         raise AssertionError("this disk is never full")
 
     def limit_appended_bytes(self, max_bytes: float) -> None:

@@ -15,7 +15,7 @@ from random import Random
 from typing import Any, cast
 
 from raftkv.base.metrics import NodeMetrics
-from raftkv.config import Address, Config, parse_cluster
+from raftkv.config import Address, Config, parse_cluster_members
 from raftkv.consensus.messages import Envelope, Message
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
@@ -57,7 +57,7 @@ def config_of(directory: Path, **fields: Any) -> Config:
         "data_dir": directory,
         "listen": Address("127.0.0.1", 1),
         "peer_listen": Address("127.0.0.1", 2),
-        "cluster": parse_cluster("n1=127.0.0.1:2"),
+        "cluster": parse_cluster_members("n1=127.0.0.1:2"),
         "heartbeat_ms": 5.0,
         "election_timeout_min_ms": 10.0,
         "election_timeout_max_ms": 20.0,
@@ -95,7 +95,7 @@ class Lone:
         )
         self.disk = MemoryDisk(begin.wal)
         self.driver = Driver(
-            self.replica, self.disk, self, on_fatal=self.fatal.append, on_turn_with_changes=self._on_turn
+            self.replica, self.disk, self, on_fatal=self.fatal.append, on_ready_processed=self._on_turn
         )
         self.worker = MemoryWorker()
         self.core = NodeContext(
@@ -113,7 +113,7 @@ class Lone:
         self.snapshots = SnapshotCoordinator(self.core, begin, self.worker)
 
     def _on_turn(self, ready: Ready) -> None:
-        self.snapshots.after_turn(ready)
+        self.snapshots.on_raft_ready(ready)
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
         self.sent += [envelope.message for envelope in envelopes]

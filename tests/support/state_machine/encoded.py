@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from raftkv.state_machine.commands.operations import Compare, Condition
-from raftkv.state_machine.idempotency.numbered_keys import parse_numbered_key
+from raftkv.state_machine.idempotency.numbered_keys import parse_sequenced_key
 
 
 def _pack(*command: Any) -> bytes:
@@ -85,7 +85,7 @@ def encode_puts(puts: Iterable[tuple[bytes, bytes]]) -> bytes:
 
 
 def encode_once(key: str, fingerprint: bytes, command: bytes) -> bytes:
-    if (by_client := parse_numbered_key(key)) is not None:
+    if (by_client := parse_sequenced_key(key)) is not None:
         return _pack(16, *by_client, fingerprint, msgspec.Raw(command))
     return _pack(11, key, fingerprint, msgspec.Raw(command))
 

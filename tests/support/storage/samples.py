@@ -21,10 +21,10 @@ from raftkv.storage.recovery import RecoveredLog, WalRecoveryState
 from raftkv.storage.segment import (
     FILE_HEADER_BYTES,
     FileOwner,
-    consecutive_segment_paths,
     decode_segment_header,
+    require_consecutive_segments,
 )
-from raftkv.storage.startup import recover_and_check_truncation
+from raftkv.storage.startup import recover_log_and_check_truncation
 from raftkv.storage.wal import Wal
 
 DIRECTORY = Path("/data")
@@ -61,13 +61,13 @@ def open_wal(
 ) -> tuple[Wal, WalRecoveryState]:
     """Open a log as ``open_storage`` does, but don't require snapshots of the entries that it has dropped."""
     owner = FileOwner(cluster_id, node_id)
-    recovery, _ = recover_and_check_truncation(files, directory, owner)
+    recovery, _ = recover_log_and_check_truncation(files, directory, owner)
     return Wal.open_for_append(files, directory, owner, recovery, segment_bytes), recovery
 
 
 def segments_in(files: FileSystem, directory: Path = DIRECTORY) -> list[Path]:
     """The oldest first."""
-    return consecutive_segment_paths(directory, files.list_directory(directory))
+    return require_consecutive_segments(directory, files.list_directory(directory))
 
 
 def written(files: FileSystem, path: Path) -> bytes:

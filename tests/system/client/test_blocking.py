@@ -66,7 +66,7 @@ def test_callbacks_and_iterators_keep_a_view_alive(client: Client, caplog: pytes
 def test_a_view_that_is_dropped_stops(client: Client) -> None:
     view = client.view("")
     view.start()
-    inner = view._inner_unchecked
+    inner = view._inner_without_fork_check
     assert inner._is_following
     del view
     block_until(lambda: not inner._is_following)

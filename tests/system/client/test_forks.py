@@ -371,7 +371,7 @@ def test_a_running_callback_finishes_before_python_shuts_down(url: str) -> None:
         import raftkv
         from raftkv.client.runtime import native_threads, threads
 
-        threads._GRACE_S = native_threads._EXIT_TIMEOUT_S = 600
+        threads._EXIT_GRACE_S = native_threads._EXIT_TIMEOUT_S = 600
         client = raftkv.Client(sys.argv[1], timeout=600)
         view = client.view("ending/")
         calls, began, ending = [], threading.Event(), threading.Event()
@@ -405,7 +405,7 @@ def test_under_gevent_background_work_ends_before_python_does(url: str) -> None:
         import raftkv
         from raftkv.client.runtime import native_threads, threads
 
-        threads._GRACE_S = native_threads._EXIT_TIMEOUT_S = 600
+        threads._EXIT_GRACE_S = native_threads._EXIT_TIMEOUT_S = 600
         client = raftkv.Client(sys.argv[1], timeout=600)
         view = client.view("")
         assert view.is_current
@@ -570,7 +570,7 @@ def test_a_fork_waits_neither_for_idle_threads_nor_for_ever(url: str) -> None:
     )
 
 
-@pytest.mark.parametrize("owner", ["view._inner_unchecked", "IdempotencyKeyGenerator()"])
+@pytest.mark.parametrize("owner", ["view._inner_without_fork_check", "IdempotencyKeyGenerator()"])
 def test_under_gevent_a_thread_gets_a_lock_while_the_program_computes(url: str, owner: str) -> None:
     """With a lock of gevent, it would wait until the greenlet that has released it yields."""
     program = f"""

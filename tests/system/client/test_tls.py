@@ -142,7 +142,7 @@ async def test_a_rejected_certificate_is_not_tried_until_the_timeout(node: RestN
     other = ca("another").issue_user_cert("mallory")
     async with raftkv.AsyncClient(url(node), ca=OWN_CA, cert=other.certificate, key=other.key) as client:
         with pytest.raises(BadEndpoint, match="rejects this client's certificate"):
-            await client._executor.sender.send_once(Request("GET", "/livez"), url(node), DEADLINE_S)
+            await client._executor.sender.send_http_request(Request("GET", "/livez"), url(node), DEADLINE_S)
 
 
 def test_the_port_for_nodes_is_recognized(loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch) -> None:

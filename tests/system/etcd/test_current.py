@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.errors import NoQuorum
 from raftkv.state_machine.commands import steps
-from raftkv.state_machine.engine.sharding.moves import execute
+from raftkv.state_machine.engine.sharding.moves import execute_sharding_step
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import Grpc, fails
 from tests.support.etcd.servers import Server
@@ -44,7 +44,7 @@ def test_health_needs_no_credentials_no_quorum_and_no_single_group(node: RestNod
     rpc("UserAdd", name="root", options={"no_password": True})
     rpc("UserGrantRole", user="root", role="root")
     rpc("AuthEnable")
-    execute(node.service.machine, "its id", steps.BeginSharding("g1", []))
+    execute_sharding_step(node.service.machine, "its id", steps.BeginSharding("g1", []))
     node.service.barrier_error = NoQuorum("there is none")
     assert list(health(rpc, "Check")) == [SERVING]
     with fails("NOT_FOUND", "unknown service"):

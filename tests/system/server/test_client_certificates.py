@@ -183,4 +183,4 @@ async def test_a_certificate_names_the_user(tmp_path: Path) -> None:
         async with open_http_discovery(replace(config, tls_cert=None, tls_key=None, tls_ca=None)) as others:
             for url in (node.url, node.url.replace("https", "http")):
                 with pytest.raises((OSError, ValueError), match="If the cluster uses TLS, set --tls-cert"):
-                    await others.fetch_cluster(url)
+                    await others.fetch_cluster_info(url)

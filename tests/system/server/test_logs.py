@@ -16,7 +16,7 @@ import logging, sys, threading
 from raftkv.base import logs
 
 logger = logs.get_logger("raftkv.before")
-logs.configure(sys.argv[1], "n1", console=sys.argv[2] == "console")
+logs.configure_logging(sys.argv[1], "n1", console=sys.argv[2] == "console")
 logger.debug("debug")
 logger.info("info", peer="n2", value=b"\\xff", text="two\\nlines, a snowman \\u2603")
 thread = threading.Thread(target=logger.warning, args=("from a thread",))

@@ -119,7 +119,7 @@ def test_an_exit_handler_may_write_more_than_is_read() -> None:
 FLOOD = """
 from raftkv.base import logs
 
-logs.configure("info", "n1", console=False)
+logs.configure_logging("info", "n1", console=False)
 for number in range(300):
     logs.get_logger("raftkv.test").info("Line", number=number, padding="x" * 10_000)
 logs.get_logger("raftkv.test").info("The end")

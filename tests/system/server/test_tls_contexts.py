@@ -51,4 +51,4 @@ async def test_a_node_without_certificates_joins_by_the_same_rules(
     async with Node(config) as node, node.client() as client:
         await client.ready(timeout=DEADLINE_S)
         async with open_http_discovery(replace(config, tls_cert=None, tls_key=None, tls_ca=None)) as others:
-            assert b'"members"' in await others.fetch_cluster(node.url)
+            assert b'"members"' in await others.fetch_cluster_info(node.url)

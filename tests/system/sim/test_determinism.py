@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.sim import play
+from raftkv.sim import simulate_seed
 from tests.support.waiting import DEADLINE_S
 from tools.shared_client import queue_run
 from tools.shared_client import run as shared_clients
 
-# These are the arguments of ``play``: the seed, its faults, the consensus, the groups, and the history.
+# These are the arguments of ``simulate_seed``: the seed, its faults, the consensus, the groups, and the history.
 RUNS = (
     (0, None, "raft", 1, False),
     (8, None, "raft", 1, False),
@@ -25,9 +25,9 @@ RUNS = (
 # The clients of this seed use WebSockets, with tokens, at a sharded store.
 SHARED = 3
 DIGESTS = f"""
-from raftkv.sim import play
+from raftkv.sim import simulate_seed
 from tools.shared_client import queue_run, run as shared_clients
-digests = [play(*run).digest for run in {RUNS}]
+digests = [simulate_seed(*run).digest for run in {RUNS}]
 print(digests + [each.play({SHARED}).digest for each in (shared_clients, queue_run)])
 """
 
@@ -44,7 +44,7 @@ def test_a_seed_gives_the_same_trace_in_any_process() -> None:
         check=True,
         timeout=DEADLINE_S,
     )
-    own = [play(*run).digest for run in RUNS] + [
+    own = [simulate_seed(*run).digest for run in RUNS] + [
         each.play(SHARED).digest for each in (shared_clients, queue_run)
     ]
     assert done.stdout == f"{own}\n"

@@ -231,7 +231,7 @@ def test_segments_go_in_their_turn() -> None:
     owner.write(4, bytes(300))
     files.reached.get(timeout=DEADLINE_S)
     owner.write(5)
-    owner.disk.finalize_and_remove_through(Index(5), lambda: owner.done.append(-5))
+    owner.disk.compact_through(Index(5), lambda: owner.done.append(-5))
     owner.write(6)
     assert len(files.list_directory(DIRECTORY)) > 3
     files.shut = False
@@ -254,11 +254,11 @@ def test_a_removal_that_fails_is_a_failure(monkeypatch: pytest.MonkeyPatch) -> N
         owner.write(index, bytes(300))
         owner.run_one()
     monkeypatch.setattr(files, "unlink", fail)
-    owner.disk.finalize_and_remove_through(Index(2), lambda: owner.done.append(-2))
+    owner.disk.compact_through(Index(2), lambda: owner.done.append(-2))
     owner.run_one()
     (failure,) = owner.failures
     assert "removing a segment failed" in str(failure)
-    owner.disk.finalize_and_remove_through(Index(2), lambda: owner.done.append(-2))
+    owner.disk.compact_through(Index(2), lambda: owner.done.append(-2))
     owner.disk.close()
     owner.run_rest()
     assert owner.done == [1, 2, 3]
@@ -345,7 +345,7 @@ def test_a_waiting_log_makes_room_by_what_may_go() -> None:
     segments = len(files.list_directory(DIRECTORY))
     files.is_full = True
     owner.write(6)
-    owner.disk.finalize_and_remove_through(Index(3), lambda: owner.done.append(0))
+    owner.disk.compact_through(Index(3), lambda: owner.done.append(0))
     while 0 not in owner.done:  # NB: the two may complete together
         owner.run_one()
     owner.disk.close()
@@ -399,7 +399,7 @@ def test_a_log_is_discarded_except_for_its_last_segment(is_waiting: bool) -> Non
     if is_waiting:
         owner.disk.limit_appended_bytes(0)
         owner.write(6)
-    owner.disk.discard_through(Index(5))
+    owner.disk.force_discard_through(Index(5))
     block_until(lambda: segments() == 1)
     owner.write(7 if is_waiting else 6)
     block_until(lambda: owner.disk.statistics().is_full)

@@ -146,7 +146,7 @@ async def test_other_work_goes_on_between_handshakes(monkeypatch: pytest.MonkeyP
 async def test_clients_that_give_up_in_the_queue_cost_no_handshake(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.transport.tls.listener._HANDSHAKE_BUDGET_S", 0.0)
     answered: list[None] = []
-    monkeypatch.setattr(TlsConnection, "flush", lambda _: answered.append(None))
+    monkeypatch.setattr(TlsConnection, "flush_encrypted_data", lambda _: answered.append(None))
     contexts = certificates().current
     listener = TlsProtocolFactory(asyncio.Protocol, lambda: contexts.client_port)
     ends = []

@@ -13,8 +13,8 @@ import msgspec
 import pytest
 
 from raftkv.errors import NoQuorum
-from raftkv.state_machine.commands.cost import DELETE_PAGE_KEYS, SHORT_COMMAND_STEPS
-from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key
+from raftkv.state_machine.commands.cost import DELETE_PAGE_KEYS, SHORT_COMMAND_COST
+from raftkv.state_machine.idempotency.numbered_keys import format_sequenced_key
 from tests.support.api.client import Connection, Reply
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.state_machine.encoded import encode_puts
@@ -27,7 +27,7 @@ KEYS = 15_000
 def node(loop: MemoryLoop) -> Iterator[RestNode]:
     node = RestNode(
         loop,
-        replace(LIMITS, max_request_bytes=2 << 20, max_value_bytes=1 << 20, work_budget=SHORT_COMMAND_STEPS),
+        replace(LIMITS, max_request_bytes=2 << 20, max_value_bytes=1 << 20, work_budget=SHORT_COMMAND_COST),
     )
     yield node
     node.close()
@@ -129,12 +129,12 @@ def test_the_parts_of_a_clients_batch_are_forgotten_with_its_next_one(
 ) -> None:
     operations = [{"increment": {"key": "n"}}] * 1_000
     for number in (1, 2, 3):
-        key = format_numbered_key("0123456789abcdef" * 2, number, number)
+        key = format_sequenced_key("0123456789abcdef" * 2, number, number)
         for _ in range(2):
             assert post(client, "/v1/batch", {"ops": operations}, key=key).status == 200
     assert client.request("GET", "/v1/kv/n").body == b"3000"
     assert len(node.service.machine.idempotency_keys) == 0
-    assert all(len(row.results) == 1 for row in node.service.machine.numbered_keys.export_sessions())
+    assert all(len(row.results) == 1 for row in node.service.machine.client_sessions.export_sessions())
 
 
 def test_a_batch_that_fails_in_the_middle_says_how_far_it_came(

@@ -108,7 +108,7 @@ def test_the_same_key_of_another_user_names_another_place(start: Start) -> None:
 @pytest.mark.parametrize("path", ["/v1/watch?key=k", "/v1/kv/k?wait=1m"])
 def test_watches(start: Start, path: str) -> None:
     secured = start(max_watches=4)
-    hub, shares = secured.node.service.hub, secured.node.service.database.watch_shares
+    hub, shares = secured.node.service.hub, secured.node.service.database.watch_quota
     clients = [secured.begin("watcher", "GET", path) for _ in range(2)]
     secured.node.wait(lambda: len(hub) == 2)
     assert secured.ask("watcher", "GET", "/v1/kv/k?wait=1ms").json["code"] == "user_limit"

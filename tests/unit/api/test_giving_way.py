@@ -40,7 +40,7 @@ def give_way(store: Store, step_bytes: float = float("inf")) -> None:
         archive = node.service.archive
         assert archive is not None
         node.run(archive.flush())
-        archive._file.evict_low_priority([JOBS.encode()], step_bytes)
+        archive._file.evict_low_priority_changes([JOBS.encode()], step_bytes)
 
 
 def skipped_by_rollback(store: Store, **query: str) -> dict[str, str]:
@@ -87,7 +87,7 @@ def test_a_key_whose_prefix_gives_way_during_a_rollback_is_reported(
 
     async def fail_conditions(_: object, transactions: Sequence[object]) -> list[bool]:
         assert archive is not None
-        archive._file.evict_low_priority([JOBS.encode()], float("inf"))
+        archive._file.evict_low_priority_changes([JOBS.encode()], float("inf"))
         return [False] * len(transactions)
 
     monkeypatch.setattr(rollback._RollbackExecutor, "_apply_transactions", fail_conditions)

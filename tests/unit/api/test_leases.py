@@ -6,7 +6,7 @@ import msgpack
 import pytest
 
 from raftkv.errors import NoQuorum
-from raftkv.state_machine.store.lease import MAX_CHOSEN_ID
+from raftkv.state_machine.store.lease import MAX_CLIENT_CHOSEN_ID
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
 from tests.support.state_machine.encoded import encode_put, encode_tick
@@ -73,7 +73,7 @@ def test_an_id_of_ones_own(client: Connection) -> None:
 
 def test_no_id_leaves_later_leases_without_one_that_can_be_said(client: Connection) -> None:
     """The ids that the store gives go on from the largest there was."""
-    largest = MAX_CHOSEN_ID
+    largest = MAX_CLIENT_CHOSEN_ID
     assert grant(client, b'{"ttl": "30s", "id": %d}' % largest) == largest
     assert client.request("POST", f"/v1/leases/{grant(client)}/keepalive").status == 200
     for beyond in (largest + 1, 2**53 - 1, 2**53):

@@ -12,7 +12,7 @@ from raftkv.database.auth.permissions import Action, format_permission
 from raftkv.database.history.point_in_time import NOW, PointInTime
 from raftkv.database.history.reading import HistoryPageQuery
 from raftkv.state_machine.store.locks import ELECTION, LOCK, SERVICE
-from raftkv.state_machine.store.row import ACCOUNTS_PREFIX, FIRST_KEY
+from raftkv.state_machine.store.row import ACCOUNTS_PREFIX, FIRST_CLIENT_KEY
 from tests.support.api.accounts import create_accounts
 from tests.support.api.history import Store
 from tests.support.virtual_time import MemoryLoop
@@ -27,7 +27,7 @@ RESERVED = [
     ELECTION + b"\0",
     SERVICE + b"\xff\0x",
 ]
-BOUNDS = [*RESERVED, FIRST_KEY, FIRST_KEY + b"\0", b"a", b"\xff"]
+BOUNDS = [*RESERVED, FIRST_CLIENT_KEY, FIRST_CLIENT_KEY + b"\0", b"a", b"\xff"]
 
 
 def test_the_permission_for_any_range_has_a_text_without_reserved_keys() -> None:

@@ -38,14 +38,14 @@ def test_an_interrupted_rollback_is_resumed(store: Store, monkeypatch: pytest.Mo
 
     # The batch is refused and divided. Its first half is written, and its second half fails.
     errors = iter([QuotaExceeded("full"), None, NoQuorum("no leader")])
-    apply = rollback.apply_operations
+    apply = rollback.execute_batch_request
 
     async def fail_or_apply(*arguments: Any, **options: Any) -> Any:
         if error := next(errors, None):
             raise error
         return await apply(*arguments, **options)
 
-    monkeypatch.setattr(rollback, "apply_operations", fail_or_apply)
+    monkeypatch.setattr(rollback, "execute_batch_request", fail_or_apply)
     preview = store.ask("GET /v1/diff", prefix="", from_=time).json
     query = {"prefix": "", "to": preview["from_moment"], "unchanged_since": preview["to_moment"]}
     assert store.ask("POST /v1/rollback", **query).json["outcome"] == "unknown"

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.archive import backfill
 from raftkv.consensus.types import NodeId
-from raftkv.database.history.merging import merge_key_states, pin_points_in_time
+from raftkv.database.history.merging import attach_history_positions, merge_key_states
 from raftkv.database.history.point_in_time import PointInTime
 from raftkv.database.history.reading import HistoryPage, HistoryPageQuery, HistoryReader
 from raftkv.database.watching import CompactedError, Watch
@@ -74,12 +74,12 @@ async def test_a_moment_that_a_thinned_member_pins_is_right_on_the_others(
     node.run(Put(b"quiet", b"2"))
     thinned, moment = member(), PointInTime(START_MS + 4000)
     await thinned.archive.flush()
-    thinned.file.trim_hot_keys([(b"busy", 5)], NEVER)
+    thinned.file.evict_hot_key_changes([(b"busy", 5)], NEVER)
     less, whole = await page_at(thinned, moment), await page_at(node, moment)
     assert (values_in(less), less.revisions) == ({b"busy": None, b"quiet": b"1"}, [0])
     assert (values_in(whole), whole.revisions) == ({b"busy": b"4", b"quiet": b"1"}, [4])
-    assert pin_points_in_time([less]) == pin_points_in_time([whole])
-    assert values_in(await page_at(node, *pin_points_in_time([less]))) == values_in(whole)
+    assert attach_history_positions([less]) == attach_history_positions([whole])
+    assert values_in(await page_at(node, *attach_history_positions([less]))) == values_in(whole)
 
 
 async def test_a_member_that_starts_during_a_setback_dates_changes_as_the_others(
@@ -114,7 +114,7 @@ async def test_a_skipped_purge_counts_although_no_member_remembers_its_key(
     await away.archive.flush()
     node.run(PurgeKeyHistory(b"key"), Put(b"other", b"2"))
     await node.archive.flush()
-    node.file.delete_oldest_changes(node.time_ms - 1000)
+    node.file.delete_expired_changes(node.time_ms - 1000)
     install(node, away)
     task = fetching(away, node)
     assert await away.archive.read_key_history(b"key", 99, 10, NEVER) == ([], None)
@@ -151,7 +151,7 @@ async def test_a_member_that_is_behind_gives_nothing_purged_back(
     behind = member()
     node.run(PurgeKeyHistory(b"key"), Put(b"other", b"2"))
     await node.archive.flush()
-    node.file.delete_oldest_changes(node.time_ms - 1000)
+    node.file.delete_expired_changes(node.time_ms - 1000)
     new = member(is_new=True)
     task = fetching(new, node, behind)
     assert await new.archive.read_key_history(b"key", 99, 10, NEVER) == ([], None)

@@ -67,9 +67,9 @@ def random_command(rng: random.Random) -> Command:
 async def pages(view: RangeView, limit: int, **options: Any) -> list[Any]:
     found, bound = [await view.count()], None
     while True:
-        page = await view.read_page(limit, bound=bound, **options)
+        page = await view.read_page(limit, resume_key=bound, **options)
         found.append((page.items, page.folders))
-        if (bound := page.next_bound) is None:
+        if (bound := page.resume_key) is None:
             return [each for each in found if each != ([], [])]
 
 
@@ -417,7 +417,7 @@ async def test_a_reverse_page_before_the_first_key_is_empty(node: Archived) -> N
     revision = node.run(Put(b"k", b"1"))
     node.run(Put(b"k", b"2"))
     node.trim()
-    assert (await node.view(revision).read_page(5, bound=b"", reverse=True)).items == []
+    assert (await node.view(revision).read_page(5, resume_key=b"", reverse=True)).items == []
 
 
 @pytest.mark.parametrize("reverse", [False, True])
@@ -482,17 +482,17 @@ async def test_all_of_a_large_revision_is_scrubbed(node: Archived, monkeypatch: 
 async def test_a_large_revision_expires_in_steps_and_no_part_of_it_is_served(node: Archived) -> None:
     before = with_large_revision(node)
     await node.archive.flush()
-    assert all(node.file.delete_oldest_changes(NEVER) for _ in range(6))
+    assert all(node.file.delete_expired_changes(NEVER) for _ in range(6))
     with pytest.raises(RevisionCompacted):
         await node.values(before)
     assert not (await node.archive.read_deletions(b"k", None, 99, NEVER)).records
-    assert [node.file.delete_oldest_changes(NEVER) for _ in range(4)] == [True, True, True, False]
+    assert [node.file.delete_expired_changes(NEVER) for _ in range(4)] == [True, True, True, False]
 
 
 async def test_a_watch_does_not_load_all_values_of_a_large_deletion(
     node: Archived, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(file, "_MAX_PREVIOUS_VALUES_BYTES", 2000)
+    monkeypatch.setattr(file, "_MAX_OLD_VALUES_BYTES", 2000)
     before = with_large_revision(node)
     assert len(await node.watched(before, b"k0", b"k1")) == 10
     with pytest.raises(CompactedError) as error:

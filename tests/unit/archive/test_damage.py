@@ -173,7 +173,7 @@ async def test_a_page_of_zeros_within_a_long_row_hides_nothing(
             for key in (deleted, purged)
         ),
         partial(file.read_backfill_page, 0, 7, 0),
-        partial(file.is_revision_exact, 5),
+        partial(file.is_time_lookup_exact, 5),
     ]
     answers = [lookup() for lookup in lookups]
     for at in range(2, len(pages)):

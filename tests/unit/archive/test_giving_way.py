@@ -11,7 +11,12 @@ import pytest
 
 import raftkv
 from raftkv.archive import backfill, file, range_gaps
-from raftkv.archive.range_gaps import RECIPE_PREFIXES, gap_bounds_for_key, merge_gaps, prefix_range
+from raftkv.archive.range_gaps import (
+    CLIENT_BOOKKEEPING_PREFIXES,
+    gap_bounds_for_key,
+    merge_gaps,
+    prefix_range,
+)
 from raftkv.archive.records import RangeGap
 from raftkv.consensus.types import NodeId
 from raftkv.database.watching import CompactedError
@@ -186,4 +191,4 @@ def test_all_recipes_and_plugins_give_way() -> None:
     paths = [*package.glob("client/recipes/**/*.py"), *package.glob("contrib/**/*.py")]
     sources = "".join(path.read_text() for path in paths)
     kinds = re.findall(r"build_recipe_prefix\(\W([\w-]+)", sources) + re.findall(r'f"([\w-]+)/\{\{', sources)
-    assert {b"%s/{" % kind.encode() for kind in kinds} == set(RECIPE_PREFIXES)
+    assert {b"%s/{" % kind.encode() for kind in kinds} == set(CLIENT_BOOKKEEPING_PREFIXES)

@@ -213,14 +213,14 @@ async def test_an_unwritten_purge_is_served_to_no_client_and_no_member(node: Arc
 async def test_a_blocked_archive_takes_limited_memory(node: Archived, member: Member) -> None:
     node.run(Put(b"secret", b"hunter2"), Put(b"secret", b"new"))
     await node.archive.flush()
-    node.archive._guard._max_pending_bytes = 10_000
+    node.archive._error_guard._max_pending_bytes = 10_000
     with failing_commits(node, apsw.BusyError()):
         node.run(PurgeKeyHistory(b"secret"))
         for _ in range(50):
             node.run(Put(b"k", bytes(1000)))
             await node.archive.flush()
-        assert node.archive._guard._pending_batch is not None
-        assert len(node.archive._guard._pending_batch.events) < 20
+        assert node.archive._error_guard._pending_batch is not None
+        assert len(node.archive._error_guard._pending_batch.events) < 20
     await node.archive.flush()
     assert b"hunter2" not in node.file.path.read_bytes()
     assert "couldn't write its archive" in warnings(node)["n1/history_missing"]
@@ -347,7 +347,7 @@ async def test_space_that_is_freed_while_changes_are_removed_is_room(
     short = member()
     await short.archive.flush()
     short.archive.free_disk_bytes = 0
-    free_the_disk_during(short, "trim_hot_keys", monkeypatch)
+    free_the_disk_during(short, "evict_hot_key_changes", monkeypatch)
     await short.archive.prune()
     assert list(warnings(short)) == ["n1/history_cut_short"]
     task = fetching(short, node)
@@ -602,7 +602,7 @@ async def test_the_change_at_the_end_of_a_purged_gap_gets_its_old_value_back(
     thinned.file._fetch_all("UPDATE gaps SET is_purged = 1")
     await node.archive.flush()
     with node.file._transaction():
-        node.file._delete_changes_until(end - 1, node.wall_ms)
+        node.file._delete_through_revision(end - 1, node.wall_ms)
         node.file._record_loss(LossCause.SPACE, node.wall_ms)
     task = fetching(node, thinned, whole)
     await advance(3000)

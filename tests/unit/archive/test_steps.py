@@ -67,10 +67,10 @@ def test_changes_are_removed_without_returning_each(archive: ArchiveFile) -> Non
 
     write(archive, 300, 2000)
     archive._db.row_trace = trace
-    assert archive.delete_oldest_changes(101)
-    assert not archive.delete_oldest_changes(101)
+    assert archive.delete_expired_changes(101)
+    assert not archive.delete_expired_changes(101)
     assert archive.state.current_span.after_revision == 100
-    assert archive.trim_hot_keys([(b"k", 100)], NEVER) == {b"k": 100}
+    assert archive.evict_hot_key_changes([(b"k", 100)], NEVER) == {b"k": 100}
     assert archive.state.evicted_cluster_ms == 200
     assert len(returned) < 20
 
@@ -81,10 +81,10 @@ def test_a_step_removes_few_rows_and_bytes(
 ) -> None:
     monkeypatch.setattr(file, limit, value)
     write(archive, 30)
-    assert archive.delete_oldest_changes(NEVER)
+    assert archive.delete_expired_changes(NEVER)
     assert archive.state.current_span.after_revision == 4
-    assert archive.trim_hot_keys([(b"k", 9), (b"k", 9)], NEVER) == {b"k": 4}
-    assert archive.evict_low_priority([b"k"], NEVER)
+    assert archive.evict_hot_key_changes([(b"k", 9), (b"k", 9)], NEVER) == {b"k": 4}
+    assert archive.evict_low_priority_changes([b"k"], NEVER)
     assert archive._fetch_value("SELECT min(revision) FROM changes") == 13
 
 

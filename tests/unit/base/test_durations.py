@@ -44,7 +44,7 @@ def test_a_deadline_that_has_passed_is_no_error() -> None:
 def test_keep_alive_is_one(text: str, found_s: float | None, monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[Config] = []
     monkeypatch.setattr("raftkv.server.process.serve", started.append)
-    monkeypatch.setattr("raftkv.base.logs.configure", lambda *arguments, **named: None)
+    monkeypatch.setattr("raftkv.base.logs.configure_logging", lambda *arguments, **named: None)
     options = ("--id", "n1", "--data-dir", "d", "--cluster", "n1=127.0.0.1:9001", "--keep-alive", text)
     assert CliRunner().invoke(main, ["serve", *options]).exit_code == (0 if found_s else 2)
     assert [config.keep_alive_s for config in started] == ([found_s] if found_s else [])
@@ -57,7 +57,7 @@ def test_keep_alive_is_one(text: str, found_s: float | None, monkeypatch: pytest
 def test_sizes_have_units(text: str, found_bytes: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[Config] = []
     monkeypatch.setattr("raftkv.server.process.serve", started.append)
-    monkeypatch.setattr("raftkv.base.logs.configure", lambda *arguments, **named: None)
+    monkeypatch.setattr("raftkv.base.logs.configure_logging", lambda *arguments, **named: None)
     options = ("--id", "n1", "--data-dir", "d", "--cluster", "n1=127.0.0.1:9001", "--memory-bytes", text)
     result = CliRunner().invoke(main, ["serve", *options])
     assert [config.memory_bytes for config in started] == ([] if found_bytes is None else [found_bytes])

@@ -14,7 +14,7 @@ def test_event_keeps_the_wall_time_at_which_it_happened() -> None:
         with patch("time.time", return_value=100.0):
             events.add("candidate", 2)
         with patch("time.time", return_value=200.0):
-            report = events.get_recent(float("inf"))
+            report = events.build_report(float("inf"))
         assert report["events"][0]["wall_ms"] == 100_000
         assert report["wall_ms"] == 200_000
 

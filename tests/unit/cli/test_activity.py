@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.api.http import request_stats
-from raftkv.server.warnings import slow_disk_warning
+from raftkv.server.warnings import build_slow_disk_warning
 from tests.support.api.node import RestNode
 from tests.support.api.statuses import LEADER_STATUS
 from tests.support.cli.run_commands import run
@@ -13,7 +13,7 @@ from tests.support.cli.run_commands import run
 
 @pytest.mark.parametrize("command", ["top", "slow", "status"])
 def test_a_slow_disk_is_named(node: RestNode, command: str) -> None:
-    node.service.status_report = LEADER_STATUS | {"warnings": slow_disk_warning("n1", 251.2)}
+    node.service.status_report = LEADER_STATUS | {"warnings": build_slow_disk_warning("n1", 251.2)}
     assert "Slow disk on n1: its last fsync took 251 ms" in run(node, command).stderr
 
 

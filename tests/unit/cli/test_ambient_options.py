@@ -105,7 +105,7 @@ def test_node_starts_with_retired_top_level_keys(tmp_path: Path) -> None:
     file = tmp_path / "raftkv.toml"
     retired = "".join(f"{name} = 1\n" for name in ambient_options.FORMERLY_AMBIENT_OPTIONS)
     file.write_text(f'id = "a"\ncluster = "a=127.0.0.1:9001"\ndata-dir = "data"\n{retired}')
-    with patch.object(process, "serve") as serve, patch("raftkv.base.logs.configure"):
+    with patch.object(process, "serve") as serve, patch("raftkv.base.logs.configure_logging"):
         result = CliRunner().invoke(main, ["--config", str(file), "serve"])
     assert result.exit_code == 0
     assert serve.call_args.args[0].node_id == "a"
@@ -150,7 +150,7 @@ def test_node_reads_unitless_retention_in_config_file_as_seconds(table: str, tmp
         f'retain = 7\n{table}\nid = "a"\ncluster = "a=127.0.0.1:9001"\ndata-dir = "data"\n'
         'history-retention = "5400"\narchive_retention = 2592000'
     )
-    with patch.object(process, "serve") as serve, patch("raftkv.base.logs.configure"):
+    with patch.object(process, "serve") as serve, patch("raftkv.base.logs.configure_logging"):
         result = CliRunner().invoke(main, ["--config", str(file), "serve"])
     assert result.exit_code == 0
     config = serve.call_args.args[0]

@@ -28,7 +28,7 @@ def test_without_an_id_and_members_a_node_is_its_own_cluster() -> None:
         "RAFTKV_LISTEN": "0.0.0.0:8000",
         "RAFTKV_PEER_LISTEN": "0.0.0.0:9000",
     }
-    with patch.object(process, "serve") as serve, patch("raftkv.base.logs.configure"):
+    with patch.object(process, "serve") as serve, patch("raftkv.base.logs.configure_logging"):
         assert CliRunner().invoke(cli.main, ["serve"], env=image).exit_code == 0
         assert "missing --cluster" in CliRunner().invoke(cli.main, ["serve", "--id=n2"], env=image).output
         assert "missing --id" in CliRunner().invoke(cli.main, ["serve", "--join=http://a"], env=image).output

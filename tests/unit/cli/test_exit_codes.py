@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.cli.output import CliError, translate_client_errors
-from raftkv.client.errors import Unreachable, make_non_node_response_error
+from raftkv.client.errors import Unreachable, make_invalid_response_error
 from raftkv.errors import Outcome, RaftkvError, TimedOut
 from tests.support.cli.faults import DEAD_URL
 from tests.support.cli.run_commands import run_at
@@ -24,9 +24,9 @@ def test_unreachable_cluster_exits_with_4(line: str) -> None:
     ("error", "writes", "exit_code"),
     [
         (TimedOut("too late", outcome=Outcome.NOT_APPLIED), False, 4),
-        (make_non_node_response_error(DEAD_URL, 502), False, 4),
-        (make_non_node_response_error(DEAD_URL, 404), False, 4),
-        (make_non_node_response_error(DEAD_URL, 502), True, 3),
+        (make_invalid_response_error(DEAD_URL, 502), False, 4),
+        (make_invalid_response_error(DEAD_URL, 404), False, 4),
+        (make_invalid_response_error(DEAD_URL, 502), True, 3),
         (Unreachable("connection reset", outcome=Outcome.UNKNOWN), True, 3),
     ],
 )

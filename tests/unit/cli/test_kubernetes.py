@@ -200,5 +200,5 @@ def test_restore_is_refused_if_backup_cannot_be_read(moment: str, reason: str, t
 
 
 def test_finished_restore_does_not_need_its_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hooks, "_explain_pending_restore", lambda endpoints, mark: "")
+    monkeypatch.setattr(hooks, "_fetch_restore_pending_reason", lambda endpoints, mark: "")
     assert verify_backup(tmp_path, "").exit_code == 0

@@ -311,7 +311,7 @@ def test_a_failing_run_is_retried_with_growing_delays_up_to_a_limit(
     assert [dues.count(each) for each in sorted(set(dues))] == [4, 1]
     first, second, third = (later.began_s - each.began_s for each, later in pairwise(children[:4]))
     assert 0.5 < first < second < third
-    assert node.service.machine.numbered_keys.export_sessions()  # so its writes can be retried
+    assert node.service.machine.client_sessions.export_sessions()  # so its writes can be retried
 
 
 # -- an outage, or a token that has expired ------------------------------------------------------------------

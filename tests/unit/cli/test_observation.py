@@ -21,7 +21,7 @@ class Scene:
         self.observer = ClusterObserver(NODES, self.now_s)
 
     def see(self, node: str, role: str, term: int, leader: str | None = None, **more: Any) -> None:
-        self.observer.record_response(node, report(node, role, term, leader, **more), self.now_s)
+        self.observer.record_status(node, report(node, role, term, leader, **more), self.now_s)
 
     def lose(self, node: str) -> None:
         self.observer.record_unreachable(node, "connection refused", self.now_s)
@@ -194,5 +194,5 @@ def test_only_voters_count_for_the_quorum(voters: str, outgoing: str, down: str,
 
 def test_strange_reports_are_shown_not_believed() -> None:
     observer = ClusterObserver(["e"], 0.0)
-    observer.record_response("e", {"term": "x", "links": 7, "role": None, "commit_index": None}, 1.0)
+    observer.record_status("e", {"term": "x", "links": 7, "role": None, "commit_index": None}, 1.0)
     assert format_plain_table(observer.nodes, 1.0).splitlines()[1].split()[:3] == ["e", "None", "-"]

@@ -22,7 +22,7 @@ def served(monkeypatch: pytest.MonkeyPatch) -> list[Config]:
     """The configurations with which a node would have been started."""
     configs: list[Config] = []
     monkeypatch.setattr("raftkv.server.process.serve", configs.append)
-    monkeypatch.setattr("raftkv.base.logs.configure", lambda *_, **__: None)
+    monkeypatch.setattr("raftkv.base.logs.configure_logging", lambda *_, **__: None)
     return configs
 
 

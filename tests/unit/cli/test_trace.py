@@ -8,9 +8,9 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
-from raftkv.sim.world.story import Story, StoryEvent, encode_stories
+from raftkv.sim.world.story import RecordedTrace, StoryEvent, encode_traces
 
-STORY = encode_stories([Story("title", ["a"], [StoryEvent(1, "a", "a starts")])])
+STORY = encode_traces([RecordedTrace("title", ["a"], [StoryEvent(1, "a", "a starts")])])
 
 
 @pytest.mark.deep

@@ -40,7 +40,7 @@ from raftkv.state_machine.commands.operations import (
     Condition,
     ConditionKind,
 )
-from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key
+from raftkv.state_machine.idempotency.numbered_keys import format_sequenced_key
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import NodeIdentity, write_identity
 from raftkv.storage.startup import open_storage
@@ -173,7 +173,7 @@ def test_every_command_is_shown() -> None:
         ),
         encode_once("token", b"f", encode_delete(b"a")): "once: delete a",
         encode_as_user("shop", encode_delete(b"a")): "as shop: delete a",
-        encode_once(format_numbered_key("0" * 32, 2, 1), b"f", encode_get(b"a")): "once: get a",
+        encode_once(format_sequenced_key("0" * 32, 2, 1), b"f", encode_get(b"a")): "once: get a",
         encode_delete(b"a"): "delete a",
         encode_get(b"a"): "get a",
         encode_grant(5000): "grant ttl_ms=5000",

@@ -164,10 +164,10 @@ async def test_a_watch_of_the_former_cluster_ends_if_another_request_found_the_n
         waiting = asyncio.ensure_future(anext(together))
         await until(lambda: len(one.requests) == 2)
         async with node(problem(410, "compacted", oldest=3), cluster="new", previous=("old",)) as two:
-            client._executor.cluster_tracker.try_switch_to_successor(
+            client._executor.cluster_id_tracker.try_switch_to_successor(
                 "old", {"cluster_id": "new", "previous_cluster_ids": ["old"]}
             )
-            client._executor.endpoints.set_discovered([two.url])
+            client._executor.endpoints.set_discovered_endpoints([two.url])
             await one.close()
             async with asyncio.timeout(DEADLINE_S):
                 with pytest.raises(RevisionCompacted):

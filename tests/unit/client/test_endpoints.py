@@ -51,5 +51,5 @@ def test_members_without_tls_are_not_learned_with_it() -> None:
     members = ("http://b:1", "https://c:1")
     for given, learned in (("https://a:1", ("https://c:1",)), ("http://a:1", members)):
         endpoints = EndpointPool(given)
-        endpoints.set_discovered(members)
+        endpoints.set_discovered_endpoints(members)
         assert endpoints.all == (given, *learned)

@@ -55,11 +55,11 @@ async def test_the_waiters_of_a_view_learn_that_its_cluster_was_replaced(
 ) -> None:
     known = account.node.service.cluster_id
     async with account.client() as client, client.view("k") as view:
-        client._executor.cluster_tracker.id = "another"
+        client._executor.cluster_id_tracker.id = "another"
         loop.sockets.reset_connections(loop)
         with pytest.raises(WrongCluster):
             await view.changed(60)
-        client._executor.cluster_tracker.id = known
+        client._executor.cluster_id_tracker.id = known
         await until(lambda: view.is_current)
 
 
@@ -176,4 +176,4 @@ def test_an_error_that_only_the_program_can_correct_is_raised(error: BadRequest)
     setbacks = RetryState("a worker", lambda: 0.0, {})
     setbacks.record_success()
     with pytest.raises(type(error)):
-        setbacks.backoff_or_raise(error)
+        setbacks.next_delay_or_raise(error)

@@ -126,7 +126,7 @@ async def test_view_starts_if_store_is_sharded_between_pages(
     read_page = client.page
 
     async def read_one_key(**options: Any) -> Page:
-        if options["cursor"] and groups.home.service.database.sharding.shards is None:
+        if options["cursor"] and groups.home.service.database.sharding.local_shard_state is None:
             await client.shards.add_group("g2", [groups.other.url])
         return await read_page(**options | {"limit": 1})
 

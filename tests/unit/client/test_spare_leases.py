@@ -67,10 +67,10 @@ def stopped_clock(clock: SimpleNamespace) -> SimpleNamespace:
 
 def test_only_a_lock_in_demand_gets_one(stopped_clock: SimpleNamespace) -> None:
     spares = SpareLeasePool()
-    assert [spares.record_release_and_check_spare_needed(name, 60) for name in "aba"] == [False, False, True]
+    assert [spares.record_release(name, 60) for name in "aba"] == [False, False, True]
     stopped_clock.now_s += 1
-    assert not spares.record_release_and_check_spare_needed("a", 60)
-    assert not spares.record_release_and_check_spare_needed("a", 61), "it would stay for too long"
+    assert not spares.record_release("a", 60)
+    assert not spares.record_release("a", 61), "it would stay for too long"
 
 
 @pytest.mark.parametrize(("ttl_s", "too_old_s"), [(0.3, 0.1), (60, 1)])
@@ -91,5 +91,5 @@ def test_unused_ones_do_not_fill_the_table_of_leases(stopped_clock: SimpleNamesp
     for lease in range(MAX_SPARES):
         spares.add(SpareLease(str(lease), 60, lease, Instant(), stopped_clock.time()))
     for stopped_clock.now_s, is_wanted in ((59, False), (61, True)):
-        spares.record_release_and_check_spare_needed("a", 60)
-        assert spares.record_release_and_check_spare_needed("a", 60) == is_wanted
+        spares.record_release("a", 60)
+        assert spares.record_release("a", 60) == is_wanted

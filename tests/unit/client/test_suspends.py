@@ -104,7 +104,7 @@ async def test_a_view_is_current_again_once_it_hears_from_a_node(
 
 
 async def test_the_time_of_the_cluster_goes_on(client: AsyncClient, clock: SimpleNamespace) -> None:
-    before_s = await client._clock.refresh_and_read()
+    before_s = await client._clock.fetch_time()
     clock.suspended_s += 3600
     assert client._clock.now() == pytest.approx(before_s + 3600, abs=1)
 

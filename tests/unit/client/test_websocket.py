@@ -264,7 +264,7 @@ async def test_copies_of_a_client_keep_the_setting(relay: Relay, websocket: bool
 async def test_an_open_socket_does_not_lead_out_of_a_tests_isolation(
     node: RestNode, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(allowed_endpoints, "current", "http://127.0.0.1:1")
+    monkeypatch.setattr(allowed_endpoints, "allowlist", "http://127.0.0.1:1")
     with pytest.raises(Unreachable, match="nothing was sent"):
         await client.put("k", "v")
     assert node.store.revision == 0

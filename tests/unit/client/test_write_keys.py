@@ -14,20 +14,20 @@ from raftkv import AsyncClient, Outcome, ResultsNotKept, TooManyIdempotencyKeys,
 from raftkv.client.http import idempotency
 from raftkv.client.http.idempotency import IdempotencyKeyGenerator
 from raftkv.state_machine.commands.commands import MAX_SEQ_WINDOW
-from raftkv.state_machine.idempotency.numbered_keys import MAX_SEQ, NumberedKey, parse_numbered_key
+from raftkv.state_machine.idempotency.numbered_keys import MAX_SEQ, SequencedKey, parse_sequenced_key
 from tests.support.client.stub import LOST, Answer, Stub, problem
 
 PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
 
 
-def parsed(key: str) -> NumberedKey:
-    found = parse_numbered_key(key)
+def parsed(key: str) -> SequencedKey:
+    found = parse_sequenced_key(key)
     assert found is not None
     return found
 
 
 def test_a_key_says_which_writes_are_settled() -> None:
-    keys = IdempotencyKeyGenerator(draw_gap=lambda: 100, now_s=lambda: 0.0)
+    keys = IdempotencyKeyGenerator(generate_gap=lambda: 100, clock=lambda: 0.0)
     with keys.allocate_key() as first, keys.allocate_key() as second:
         pass
     with keys.allocate_key() as third:
@@ -45,7 +45,7 @@ def test_a_write_that_hangs_holds_up_no_others() -> None:
     with keys.allocate_key() as hangs:
         for _ in range(MAX_SEQ_WINDOW + 10):
             with keys.allocate_key() as key:
-                assert parse_numbered_key(key) is not None
+                assert parse_sequenced_key(key) is not None
     assert parsed(key).client != parsed(hangs).client
     with keys.allocate_key() as key:
         assert parsed(key).low_watermark == parsed(key).seq
@@ -60,7 +60,7 @@ def test_a_forked_process_is_another_client() -> None:
 
 
 def test_copies_of_a_process_keep_the_id_but_use_other_numbers() -> None:
-    keys = IdempotencyKeyGenerator(now_s=lambda: 0.0)
+    keys = IdempotencyKeyGenerator(clock=lambda: 0.0)
     with keys.allocate_key() as original:
         pass
     later = []
@@ -80,26 +80,26 @@ def ids_of(keys: IdempotencyKeyGenerator, writes: int) -> set[str]:
 
 
 def test_an_id_lasts_until_its_numbers_are_used_up() -> None:
-    assert len(ids_of(IdempotencyKeyGenerator(now_s=count().__next__), 20_000)) == 1
+    assert len(ids_of(IdempotencyKeyGenerator(clock=count().__next__), 20_000)) == 1
     assert (
-        len(ids_of(IdempotencyKeyGenerator(draw_gap=lambda: MAX_SEQ // 2 - 1, now_s=count().__next__), 6))
+        len(ids_of(IdempotencyKeyGenerator(generate_gap=lambda: MAX_SEQ // 2 - 1, clock=count().__next__), 6))
         == 2
     )
 
 
 def test_a_busy_client_keeps_its_id_for_longer() -> None:
     """Once the nodes have forgotten an id, a paused node could apply one of its writes again."""
-    assert len(ids_of(IdempotencyKeyGenerator(now_s=count(0, 0.001).__next__), 40_000)) == 1
+    assert len(ids_of(IdempotencyKeyGenerator(clock=count(0, 0.001).__next__), 40_000)) == 1
 
 
 @pytest.mark.parametrize(("pause_s", "ids"), [(299, 1), (300, 3)])
 def test_only_a_long_pause_leads_to_a_new_id(pause_s: int, ids: int) -> None:
-    assert len(ids_of(IdempotencyKeyGenerator(now_s=count(0, pause_s).__next__), 3)) == ids
+    assert len(ids_of(IdempotencyKeyGenerator(clock=count(0, pause_s).__next__), 3)) == ids
 
 
 def test_a_pause_during_a_write_leads_to_a_new_id_once_a_minute() -> None:
     """A copy can't skip numbers then."""
-    keys = IdempotencyKeyGenerator(now_s=count().__next__)
+    keys = IdempotencyKeyGenerator(clock=count().__next__)
     with ExitStack() as writes:
         ids = [parsed(writes.enter_context(keys.allocate_key())).client for _ in range(62)]
     assert list(Counter(ids).values()) == [1, 60, 1]

@@ -153,8 +153,8 @@ async def test_the_clock_asks_seldom_and_counts_on_during_an_outage() -> None:
 
     clock, found = ClusterClock(EventLoopRuntime(), status), []
     with pytest.raises(NoQuorum):
-        await clock.refresh_and_read()
+        await clock.fetch_time()
     for pause_s in (0, 1, REFRESH_INTERVAL_S, 60):
         await asyncio.sleep(pause_s)
-        found.append(await clock.refresh_and_read())
+        found.append(await clock.fetch_time())
     assert found == pytest.approx([1000, 1001, 5000, 5060])

@@ -13,7 +13,7 @@ import pytest
 
 from raftkv.archive import backfill
 from raftkv.consensus.types import NodeId
-from raftkv.server.monitors.handover import ArchiveCoverage, find_removal_blocker
+from raftkv.server.monitors.handover import MemberArchiveCoverage, find_removal_blocker
 from tests.support.cluster.harness import Cluster, Node, running
 from tests.support.cluster.members import add, remove, roles, start_new_node, until_voters
 
@@ -166,17 +166,17 @@ async def test_a_dead_member_is_not_waited_for(tmp_path: Path) -> None:
     ("others", "expected"),
     [
         ([None], "waits"),
-        ([ArchiveCoverage(11, True, 0, 1000)], "waits"),
-        ([ArchiveCoverage(10, True, 0, 1000)], None),
-        ([ArchiveCoverage(11, False, 0, 1000)], None),
-        ([ArchiveCoverage(11, True, 0, 1000), ArchiveCoverage(9, False, 0, 1000)], None),
-        ([ArchiveCoverage(11, True, 0, 1000), ArchiveCoverage(9, False, 0, 100)], "waits"),
-        ([ArchiveCoverage(9, False, 0, 100)], "lasts"),
-        ([ArchiveCoverage()], "lasts"),
+        ([MemberArchiveCoverage(11, True, 0, 1000)], "waits"),
+        ([MemberArchiveCoverage(10, True, 0, 1000)], None),
+        ([MemberArchiveCoverage(11, False, 0, 1000)], None),
+        ([MemberArchiveCoverage(11, True, 0, 1000), MemberArchiveCoverage(9, False, 0, 1000)], None),
+        ([MemberArchiveCoverage(11, True, 0, 1000), MemberArchiveCoverage(9, False, 0, 100)], "waits"),
+        ([MemberArchiveCoverage(9, False, 0, 100)], "lasts"),
+        ([MemberArchiveCoverage()], "lasts"),
     ],
 )
-def test_what_keeps_a_member(others: list[ArchiveCoverage | None], expected: str | None) -> None:
+def test_what_keeps_a_member(others: list[MemberArchiveCoverage | None], expected: str | None) -> None:
     staying = {NodeId(f"s{number}"): each for number, each in enumerate(others)}
-    found = find_removal_blocker(NodeId("old"), ArchiveCoverage(10, False, 500, 1000), staying)
+    found = find_removal_blocker(NodeId("old"), MemberArchiveCoverage(10, False, 500, 1000), staying)
     assert (found and ("lasts" if found.is_permanent else "waits")) == expected
-    assert find_removal_blocker(NodeId("old"), ArchiveCoverage(), staying) is None
+    assert find_removal_blocker(NodeId("old"), MemberArchiveCoverage(), staying) is None

@@ -165,7 +165,7 @@ def hear(node: ConsensusNode, message: Message, term: int) -> list[Message]:
     ready = node.take_ready()
     if ready.write is not None:
         node.on_persisted(ready.write_id)
-    return [each.message for each in (*ready.messages, *ready.promises)]
+    return [each.message for each in (*ready.messages, *ready.messages_after_persist)]
 
 
 def test_who_is_no_voter_never_stands() -> None:
@@ -173,7 +173,7 @@ def test_who_is_no_voter_never_stands() -> None:
     for _ in range(5):
         node.tick(node.tick_due_at_ms)
         ready = node.take_ready()
-        assert (ready.messages, ready.write, ready.promises) == ((), None, ())
+        assert (ready.messages, ready.write, ready.messages_after_persist) == ((), None, ())
     assert isinstance(node.role, Follower)
     assert node.current_term == 0
 
@@ -202,7 +202,13 @@ def test_a_bundle_is_taken_once() -> None:
     second = node.take_ready()
     assert [each.index for each in second.committed] == [1]
     third = node.take_ready()
-    assert (third.messages, third.promises, third.committed, third.read_grants, third.write) == (
+    assert (
+        third.messages,
+        third.messages_after_persist,
+        third.committed,
+        third.read_grants,
+        third.write,
+    ) == (
         (),
         (),
         (),

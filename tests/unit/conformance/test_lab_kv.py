@@ -15,8 +15,8 @@ import pytest
 from raftkv.consensus import Envelope
 from raftkv.consensus.types import RaftLimits, RaftTiming
 from raftkv.replica.pending import ReplicaLimits
-from raftkv.sim import play
 from raftkv.sim import run as run_module
+from raftkv.sim import simulate_seed
 from raftkv.sim.world.plan import NetworkPlan, SimulationPlan, SnapshotPlan
 from raftkv.state_machine.commands.results import PutResult
 from tests.support.conformance.lab import Lab
@@ -130,7 +130,7 @@ def test_generic(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(run_module.Simulation, "end_faults", count_and_end_faults)
     for seed in range(SEEDS):
-        report = play(seed)
+        report = simulate_seed(seed)
         assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
         assert report.node_count == scenario.servers
         probes.update(report.probes)

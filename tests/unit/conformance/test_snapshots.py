@@ -48,7 +48,7 @@ def hear(node: ConsensusNode, message: Message, term: int = 2) -> list[Message]:
     ready = node.take_ready()
     if ready.write is not None:
         node.on_persisted(ready.write_id)
-    return [each.message for each in (*ready.messages, *ready.promises)]
+    return [each.message for each in (*ready.messages, *ready.messages_after_persist)]
 
 
 @pytest.mark.parametrize("count", range(7))

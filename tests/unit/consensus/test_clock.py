@@ -37,10 +37,10 @@ def running(names: tuple[str, ...] = NAMES) -> Cluster:
 def test_a_leader_counts_only_what_lies_between_signs_that_it_serves() -> None:
     clock = LeaderClock(1000, max_unconfirmed_advance_ms=300)
     assert clock.cluster_time_at(5000) == 1000  # it hasn't served yet
-    clock.record_able_to_commit(5000)
+    clock.record_availability(5000)
     assert clock.cluster_time_at(5200) == 1200
     assert clock.cluster_time_at(9000) == 1300
-    clock.record_able_to_commit(9000)
+    clock.record_availability(9000)
     assert clock.cluster_time_at(9000) == 1300
     assert clock.cluster_time_at(9001) == 1301
 
@@ -48,7 +48,7 @@ def test_a_leader_counts_only_what_lies_between_signs_that_it_serves() -> None:
 def test_fractions_of_milliseconds_are_not_lost() -> None:
     clock = LeaderClock(0, max_unconfirmed_advance_ms=300)
     for tenths in range(10_000):
-        clock.record_able_to_commit(tenths / 10)
+        clock.record_availability(tenths / 10)
     assert clock.cluster_time_at(1000) == pytest.approx(1000, abs=1)
 
 

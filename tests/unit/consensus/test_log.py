@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.consensus import InvariantViolation, Log
-from raftkv.consensus.quorum import VoteResult, count_votes, majority_size, majority_value
+from raftkv.consensus.quorum import VoteResult, majority_size, majority_value, tally_votes
 from raftkv.consensus.types import Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term
 from tests.support.consensus.harness import entry
 
@@ -163,7 +163,7 @@ def test_votes_counted_against_brute_force(size: int) -> None:
             expected = VoteResult.WON
         elif (size - no) * 2 <= size:
             expected = VoteResult.LOST
-        assert count_votes(voters, votes) is expected
+        assert tally_votes(voters, votes) is expected
 
 
 def test_membership_is_sorted_and_unique() -> None:

@@ -20,10 +20,10 @@ from raftkv.consensus.membership import (
 )
 from raftkv.consensus.quorum import (
     VoteResult,
-    count_votes,
     joint_majority_value,
     joint_vote_result,
     majority_size,
+    tally_votes,
 )
 from raftkv.consensus.types import (
     NO_MEMBERS,
@@ -265,7 +265,7 @@ def test_joint_votes_against_brute_force(halves: tuple[tuple[NodeId, ...], ...])
     nodes = (N1, N2, N3, N4, N5)
     for answers in product((True, False, None), repeat=len(nodes)):
         votes = {node: answer for node, answer in zip(nodes, answers, strict=True) if answer is not None}
-        result = joint_vote_result(count_votes(half, votes) for half in halves)
+        result = joint_vote_result(tally_votes(half, votes) for half in halves)
         granted = [sum(votes.get(voter) is True for voter in half) for half in halves]
         possible = [sum(votes.get(voter) is not False for voter in half) for half in halves]
         needed = [majority_size(len(half)) for half in halves]

@@ -303,7 +303,7 @@ def test_who_is_no_voter_does_not_stand() -> None:
     node.step(Envelope(N2, NodeId("n9"), Term(0), TimeoutNow()))
     assert isinstance(node.role, Follower)
     assert node.current_term == 0
-    assert node.take_ready().promises == ()
+    assert node.take_ready().messages_after_persist == ()
 
 
 def test_a_leader_ignores_it() -> None:

@@ -7,7 +7,7 @@ import pytest
 from raftkv.consensus import Log
 from raftkv.consensus.messages import MAX_ARRAY_ITEMS, Prepare, RequestVote
 from raftkv.consensus.types import Index, RaftLimits, Term
-from raftkv.consensus.votes import select_entries_to_send_with_vote
+from raftkv.consensus.votes import evaluate_candidate_log
 from raftkv.transport.wire.frames import MAX_FRAME_BYTES
 from tests.support.consensus.harness import entries
 
@@ -37,7 +37,7 @@ def test_what_a_paxos_candidate_gets(
     log = Log(entries(*VOTER))
     log.compact(Index(begins))
     prepare = Prepare(Index(last[0]), Term(last[1]), False, Index(commit[0]), Term(commit[1]))
-    found = select_entries_to_send_with_vote(log, prepare, RaftLimits())
+    found = evaluate_candidate_log(log, prepare, RaftLimits())
     assert (None if found is None else [entry.index for entry in found]) == sent
 
 
@@ -45,7 +45,7 @@ def test_what_a_paxos_candidate_gets(
     ("last", "votes"), [((5, 4), True), ((6, 4), True), ((4, 4), False), ((9, 3), False)]
 )
 def test_a_raft_candidate_needs_a_log_as_good_as_the_voters(last: tuple[int, int], votes: bool) -> None:
-    found = select_entries_to_send_with_vote(
+    found = evaluate_candidate_log(
         Log(entries(*VOTER)), RequestVote(Index(last[0]), Term(last[1])), RaftLimits()
     )
     assert found == (() if votes else None)
@@ -54,8 +54,8 @@ def test_a_raft_candidate_needs_a_log_as_good_as_the_voters(last: tuple[int, int
 def test_too_many_entries_are_not_sent() -> None:
     prepare = Prepare(Index(1), Term(1), False, Index(0), Term(0))
     log = Log(entries(*VOTER))
-    assert len(select_entries_to_send_with_vote(log, prepare, RaftLimits(max_promise_entries=4)) or ()) == 4
-    assert select_entries_to_send_with_vote(log, prepare, RaftLimits(max_promise_entries=3)) is None
+    assert len(evaluate_candidate_log(log, prepare, RaftLimits(max_promise_entries=4)) or ()) == 4
+    assert evaluate_candidate_log(log, prepare, RaftLimits(max_promise_entries=3)) is None
 
 
 def test_the_largest_promise_fits_a_frame() -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.state_machine.engine.sharding.copying import read_leftover_keys
+from raftkv.state_machine.engine.sharding.copying import read_keys_to_delete
 from raftkv.state_machine.store import history
 from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.state_machine.driven import Driven
@@ -70,6 +70,6 @@ def test_freeing_keeps_up_with_large_entries(monkeypatch: pytest.MonkeyPatch, va
 
 def test_a_shard_that_has_left_is_swept_in_steps() -> None:
     shard = shard_of_key(b"{tag}")
-    found, after = read_leftover_keys(_with_large_values().machine, {shard}, b"")
+    found, after = read_keys_to_delete(_with_large_values().machine, {shard}, b"")
     assert len(found[shard]) == 16
     assert after == found[shard][-1] + b"\0"

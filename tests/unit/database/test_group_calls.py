@@ -11,7 +11,7 @@ import pytest
 from raftkv.database.sharding.groups import _RPC_METHODS, GroupClient, GroupStateResponse
 from raftkv.errors import BadRequest
 from raftkv.state_machine.engine.sharding.copying import ShardMetadataPage, ShardRowChunk
-from raftkv.state_machine.engine.shards import GroupStatus
+from raftkv.state_machine.engine.shards import GroupMembershipStatus
 from tests.support.database.sharded import ShardedStore
 
 # The methods of release 0.1.0, each with its arguments in the order in which they are sent.
@@ -68,9 +68,9 @@ def test_results_have_the_released_fields() -> None:
 
 async def test_a_client_sends_the_name_and_the_arguments() -> None:
     api = Recorder(1)
-    status = await GroupClient(api).report_incarnation("incarnation", "home", ["http://a"], deadline=inf)
+    status = await GroupClient(api).announce_group("incarnation", "home", ["http://a"], deadline=inf)
     assert api.calls == [("report", "incarnation", "home", ["http://a"])]
-    assert status is GroupStatus.MEMBER
+    assert status is GroupMembershipStatus.MEMBER
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from raftkv.state_machine.commands.commands import GrantLease, KeepAlive, Revoke
 from raftkv.state_machine.commands.operations import Delete, DeleteRange, Put
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.ring import shard_of_key
-from raftkv.state_machine.store.row import FIRST_KEY, pack_row
+from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, pack_row
 from tests.support.database.sharded import KEY, SHARD, ShardedStore, before_each, move
 from tests.support.state_machine.driven import restored
 from tests.support.state_machine.encoded import encode_step, encode_tick
@@ -57,7 +57,7 @@ async def test_a_snapshot_has_the_history_of_a_key_that_was_away(is_deleted: boo
     before = machine.store.revision
     await store.execute(Delete(KEY))
     for each in (machine, restored(machine)):
-        item = each.store.get_at(KEY, before)
+        item = each.store.get_at_revision(KEY, before)
         assert item is not None
         assert item.value == b"2"
 
@@ -182,12 +182,12 @@ async def test_a_list_has_no_rows_that_are_still_being_copied() -> None:
     service = store.services["g2"]
     for number in range(2_000):
         await service.database.execute(Put(b"{job}%d" % number, b""), deadline=store.deadline)
-    layout = service.database.sharding.visibility
+    layout = service.database.sharding.shard_visibility
     row = pack_row(b"", 1, 1, 1, None)
-    await service.propose(encode_step(store.table.home_incarnation, steps.PrepareShard, OTHER, 9))
+    await service.propose(encode_step(store.table.home_cluster_id, steps.PrepareShard, OTHER, 9))
     await service.propose(
         encode_step(
-            store.table.home_incarnation,
+            store.table.home_cluster_id,
             steps.ImportShardChunk,
             OTHER,
             9,
@@ -199,8 +199,8 @@ async def test_a_list_has_no_rows_that_are_still_being_copied() -> None:
             [],
         )
     )
-    assert service.database.sharding.visibility != layout, "a list that has begun is read again"
-    assert await service.database.open_range(FIRST_KEY, None, allow_partial=True).count() == 2_000
+    assert service.database.sharding.shard_visibility != layout, "a list that has begun is read again"
+    assert await service.database.open_range(FIRST_CLIENT_KEY, None, allow_partial=True).count() == 2_000
 
 
 async def test_without_http_keys_of_other_groups_are_an_error_that_changes_nothing() -> None:
@@ -222,7 +222,7 @@ async def test_without_http_keys_of_other_groups_are_an_error_that_changes_nothi
             await operation()
         assert refused.value.outcome is Outcome.NOT_APPLIED
     with pytest.raises(CrossShard, match="list them with a client"):
-        database.open_range(FIRST_KEY, None)
+        database.open_range(FIRST_CLIENT_KEY, None)
     assert database.revision == revision
 
 
@@ -253,7 +253,7 @@ async def test_a_shard_can_move_after_moves_that_the_home_cluster_has_forgotten(
     forgotten = store.table.owners[SHARD].epoch + 3
     await store.admins["g3"].rpc_handler.call(
         "steps",
-        store.table.home_incarnation,
+        store.table.home_cluster_id,
         [encode(steps.AbortMove(SHARD, forgotten))],
         deadline=store.deadline,
     )
@@ -274,13 +274,13 @@ async def test_what_an_unfinished_copy_has_left_is_removed() -> None:
         steps.ImportShardChunk(SHARD, 2, 1, revision, [(KEY, row)], [], [], []),
     ]
     assert await own.call(
-        "steps", store.table.home_incarnation, list(map(encode, sent)), deadline=store.deadline
+        "steps", store.table.home_cluster_id, list(map(encode, sent)), deadline=store.deadline
     ) == [
         "",
         "",
     ]
     await own.call(
-        "steps", store.table.home_incarnation, [encode(steps.PrepareShard(SHARD, 3))], deadline=store.deadline
+        "steps", store.table.home_cluster_id, [encode(steps.PrepareShard(SHARD, 3))], deadline=store.deadline
     )
     shards = store.services["g2"].machine.shards
     assert shards is not None
@@ -299,7 +299,7 @@ async def test_a_retry_is_recognized_if_only_a_part_of_a_lot_moves() -> None:
     async def refuse_first(*_: Any) -> None:
         refusal = encode(steps.AbortMove(first, 2))
         await store.admins["g2"].rpc_handler.call(
-            "steps", store.table.home_incarnation, [refusal], deadline=store.deadline
+            "steps", store.table.home_cluster_id, [refusal], deadline=store.deadline
         )
 
     before_each(store, HOME_GROUP_NAME, "freeze", refuse_first)

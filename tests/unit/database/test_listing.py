@@ -25,10 +25,10 @@ async def test_newer_keys_are_skipped(*, limit: int | None, reverse: bool) -> No
         seen: list[bytes] = []
         view, bound = RangeView(store, revision, b"", None), None
         while True:
-            page = await view.read_page(limit, bound=bound, reverse=reverse)
+            page = await view.read_page(limit, resume_key=bound, reverse=reverse)
             assert page.items  # no page is empty only because newer keys were skipped
             seen += [key for key, _ in page.items]
-            if (bound := page.next_bound) is None:
+            if (bound := page.resume_key) is None:
                 return seen
 
     assert await pages() == ([b"z", b"a"] if reverse else [b"a", b"z"])

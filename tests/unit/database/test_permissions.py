@@ -21,7 +21,7 @@ from raftkv.database.auth.permissions import (
 )
 from raftkv.state_machine.commands.commands import decode
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget
-from raftkv.state_machine.store.row import FIRST_KEY
+from raftkv.state_machine.store.row import FIRST_CLIENT_KEY
 from tests.support.scale import examples
 from tests.support.state_machine import encoded
 
@@ -51,14 +51,14 @@ def test_a_range_is_covered_if_all_its_keys_are(ranges: Sequence[Range], asked: 
     ("start", "end", "governing"),
     [
         (b"a", b"b", (b"a", b"b")),
-        (FIRST_KEY, None, (FIRST_KEY, None)),
+        (FIRST_CLIENT_KEY, None, (FIRST_CLIENT_KEY, None)),
         (b"\0lock/job\0", b"\0lock/job\x01", (b"job", b"job\0")),
         (b"\0lock/job\0r12", b"\0lock/job\0r12\0", (b"job", b"job\0")),
         (b"\0election/a/b\0", b"\0election/a/b\x01", (b"a/b", b"a/b\0")),
-        (b"\0service/", b"\0service0", (FIRST_KEY, None)),
+        (b"\0service/", b"\0service0", (FIRST_CLIENT_KEY, None)),
         # For administrators only:
         (b"", None, None),
-        (b"\0", FIRST_KEY, None),
+        (b"\0", FIRST_CLIENT_KEY, None),
         (b"\0lock/job\0", None, None),
         (b"\0lock/job\0", b"\0lock/joc", None),
         (b"\0lock/a", b"\0lock/b", None),
@@ -104,7 +104,7 @@ def test_an_administrator_may_do_everything() -> None:
 def test_permissions_as_text() -> None:
     assert format_permission([Action.ADMIN]) == "admin"
     assert format_permission([WRITE, READ], b"app/", b"app0") == "read,write:app/*"
-    assert format_permission([READ], FIRST_KEY, None) == "read:*"
+    assert format_permission([READ], FIRST_CLIENT_KEY, None) == "read:*"
     assert format_permission([READ], b"k", b"k\0") == "read:k"
     assert format_permission([WATCH], b"a", b"c") == "watch:a..c"
 

@@ -12,9 +12,9 @@ from raftkv.errors import ChangeRefused, GroupNotInStore, RaftkvError, ShardMove
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import GrantLease, encode
 from raftkv.state_machine.commands.operations import Delete, Put
-from raftkv.state_machine.engine.shards import GroupStatus, ShardStage
+from raftkv.state_machine.engine.shards import GroupMembershipStatus, ShardStage
 from raftkv.state_machine.store.ring import SHARDS, shard_of_key
-from raftkv.state_machine.store.row import FIRST_KEY
+from raftkv.state_machine.store.row import FIRST_CLIENT_KEY
 from tests.support.api.node import FakeService
 from tests.support.database.sharded import Backup, ShardedStore
 from tests.support.scale import spread
@@ -50,7 +50,7 @@ async def value(store: ShardedStore, address: str, key: bytes) -> bytes | None:
     return None if item is None else item.value
 
 
-def status(store: ShardedStore, address: str) -> GroupStatus:
+def status(store: ShardedStore, address: str) -> GroupMembershipStatus:
     shards = store.services[address].machine.shards
     assert shards is not None
     return shards.membership.status
@@ -58,7 +58,7 @@ def status(store: ShardedStore, address: str) -> GroupStatus:
 
 def keys(store: ShardedStore, address: str) -> list[bytes]:
     """Also those that it doesn't serve."""
-    return [key for key, _ in store.services[address].machine.store.iter_rows(FIRST_KEY, None)]
+    return [key for key, _ in store.services[address].machine.store.iter_rows(FIRST_CLIENT_KEY, None)]
 
 
 def revisions(store: ShardedStore) -> list[int]:
@@ -86,7 +86,7 @@ async def test_a_copy_is_a_separate_store_and_never_touches_the_live_one() -> No
     await store.settle(COPY)
     with pytest.raises(ChangeRefused, match=r"nothing was changed.* g3 of the running store"):
         await store.admins[COPY].confirm_restore(store.deadline, addresses=COPIES | {"g3": ["g3"]})
-    assert {status(store, f"copy of {name}") for name in GROUPS} == {GroupStatus.WAITING}
+    assert {status(store, f"copy of {name}") for name in GROUPS} == {GroupMembershipStatus.WAITING}
 
     confirmed = await store.admins[COPY].confirm_restore(store.deadline, addresses=COPIES)
     assert confirmed.incomplete_shards == []
@@ -101,10 +101,10 @@ async def test_a_copy_is_a_separate_store_and_never_touches_the_live_one() -> No
     assert_whole(store, *GROUPS)
     assert_whole(store, COPY, "copy of g2", "copy of g3")
     live, copy = (store.services[address].database.sharding for address in ("g2", "copy of g3"))
-    live.require_sender_in_store(store.table.group_identity("g3"))
+    live.require_sender_in_same_store(store.table.group_identity("g3"))
     for receiver, sender in ((live, copy), (copy, live)):
         with pytest.raises(GroupNotInStore):
-            receiver.require_sender_in_store(sender.identity)
+            receiver.require_sender_in_same_store(sender.identity)
 
 
 async def test_a_copy_does_not_leave_out_a_group_that_was_removed_since() -> None:
@@ -122,7 +122,7 @@ async def test_a_copy_can_not_take_a_group_that_the_live_store_has_claimed() -> 
     store = await started()
     saved = backups(store)
     store.restore("g2", saved["g2"])
-    claim = encode_step(store.table.home_incarnation, steps.SwitchHomeCluster, store.table.store_id, "", 0)
+    claim = encode_step(store.table.home_cluster_id, steps.SwitchHomeCluster, store.table.store_id, "", 0)
     await store.services["g2"].propose(claim)
     store.restore(COPY, saved[HOME_GROUP_NAME])
     store.restore("copy of g3", saved["g3"])
@@ -185,15 +185,17 @@ async def test_an_old_incarnation_stops_for_good(name: str, is_reached: bool) ->
     store.cut_off = set() if is_reached else {name}
     home, addresses = ("new", {}) if name == HOME_GROUP_NAME else (HOME_GROUP_NAME, {name: ["new"]})
     await store.admins[home].confirm_restore(store.deadline, replace=True, addresses=addresses)
-    assert status(store, name) is (GroupStatus.REPLACED if is_reached else GroupStatus.MEMBER)
+    assert status(store, name) is (
+        GroupMembershipStatus.REPLACED if is_reached else GroupMembershipStatus.MEMBER
+    )
     with pytest.raises(GroupNotInStore):
-        store.services["g3"].database.sharding.require_sender_in_store(
+        store.services["g3"].database.sharding.require_sender_in_same_store(
             store.services[name].database.sharding.identity
         )
 
     store.cut_off = set()
     await (store.settle() if name == HOME_GROUP_NAME else store.admins[name].report_to_home_cluster())
-    assert status(store, name) is GroupStatus.REPLACED
+    assert status(store, name) is GroupMembershipStatus.REPLACED
     with pytest.raises(ShardMoved, match="a restored one has replaced it"):
         await value(store, name, name.encode())
     with pytest.raises(ChangeRefused, match="permanently replaced"):
@@ -212,7 +214,7 @@ async def test_an_old_group_learns_it_from_the_others_if_its_home_cluster_is_gon
     store.cut_off = {"g2"}
     await store.admins[COPY].confirm_restore(store.deadline, replace=True, addresses={"g2": COPIES["g2"]})
     await store.admins["g2"].report_to_home_cluster()
-    assert status(store, "g2") is GroupStatus.REPLACED
+    assert status(store, "g2") is GroupMembershipStatus.REPLACED
 
 
 @pytest.mark.parametrize("name", [HOME_GROUP_NAME, "g2"])
@@ -224,19 +226,21 @@ async def test_an_old_incarnation_learns_it_from_groups_that_were_restored_in_pl
         store.restore(address[each], backup)
     store.cut_off = {name}
     await store.admins[name].report_to_home_cluster()
-    assert status(store, name) is GroupStatus.MEMBER, "they aren't confirmed yet"
+    assert status(store, name) is GroupMembershipStatus.MEMBER, "they aren't confirmed yet"
     await store.admins[address[HOME_GROUP_NAME]].confirm_restore(
         store.deadline, replace=True, addresses={"g2": [address["g2"]]}
     )
     store.cut_off = set()
     await store.admins[name].report_to_home_cluster()
-    assert status(store, name) is GroupStatus.REPLACED
+    assert status(store, name) is GroupMembershipStatus.REPLACED
     assert_whole(store, *store.services)
 
 
-@pytest.mark.parametrize(("replace", "after"), [(True, GroupStatus.REPLACED), (False, GroupStatus.MEMBER)])
+@pytest.mark.parametrize(
+    ("replace", "after"), [(True, GroupMembershipStatus.REPLACED), (False, GroupMembershipStatus.MEMBER)]
+)
 async def test_a_group_that_no_backup_knows_stops_with_its_home_cluster(
-    replace: bool, after: GroupStatus
+    replace: bool, after: GroupMembershipStatus
 ) -> None:
     """Otherwise its shard would have two owners. A separate store at those addresses is no reason to."""
     store = await started()
@@ -260,7 +264,7 @@ async def test_a_confirmation_waits_for_old_incarnations_that_are_slow(
         store.restore(f"copy of {name}", backup)
         monkeypatch.setattr(store.services[name], "read_barrier", lambda deadline: advance(2_000))
     await store.admins[COPY].confirm_restore(store.deadline, replace=True, addresses=COPIES)
-    assert {status(store, name) for name in GROUPS} == {GroupStatus.REPLACED}
+    assert {status(store, name) for name in GROUPS} == {GroupMembershipStatus.REPLACED}
 
 
 async def test_an_old_incarnation_can_not_be_added_before_it_has_learned_it() -> None:
@@ -293,10 +297,10 @@ async def test_a_new_incarnation_serves_only_when_all_groups_know_it() -> None:
             store.deadline, replace=True, addresses={"g2": ["new"]}
         )
     await store.settle()
-    assert status(store, "new") is GroupStatus.WAITING
+    assert status(store, "new") is GroupMembershipStatus.WAITING
     store.fails, store.cut_off = lambda: False, set()
     await store.settle()
-    assert status(store, "new") is GroupStatus.MEMBER
+    assert status(store, "new") is GroupMembershipStatus.MEMBER
 
 
 @pytest.mark.parametrize("name", [HOME_GROUP_NAME, "g2"])
@@ -397,7 +401,7 @@ async def test_confirm_does_not_treat_replaced_cluster_as_ancestor() -> None:
 async def test_a_step_of_the_old_home_cluster_is_rejected_in_the_log() -> None:
     """It may have been on its way when the new one read what the groups have."""
     store = await started()
-    old, g2 = store.table.home_incarnation, store.admins["g2"].rpc_handler
+    old, g2 = store.table.home_cluster_id, store.admins["g2"].rpc_handler
     store.restore(HOME_GROUP_NAME, store.backup(HOME_GROUP_NAME))
     await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline, replace=True)
     (why,) = await g2.call(
@@ -420,7 +424,7 @@ async def test_a_frozen_copy_is_deleted_although_its_shard_has_moved_again() -> 
     assert keys(store, "g2") == []
     await store.admins[HOME_GROUP_NAME].remove_group("g2", store.deadline)
     await store.settle()
-    assert status(store, "g2") is GroupStatus.REMOVED
+    assert status(store, "g2") is GroupMembershipStatus.REMOVED
 
 
 @pytest.mark.parametrize("calls", spread(range(4, 40, 3), 4))
@@ -451,7 +455,7 @@ async def test_a_confirmation_that_fails_is_repeated(seed: int, replace: bool) -
     for name, backup in backups(store).items():
         store.restore(f"copy of {name}", backup)
     store.fails = lambda: rng.random() < 0.03
-    while any(status(store, f"copy of {name}") is GroupStatus.WAITING for name in GROUPS):
+    while any(status(store, f"copy of {name}") is GroupMembershipStatus.WAITING for name in GROUPS):
         confirming = store.admins[COPY].confirm_restore(store.deadline, replace=replace, addresses=COPIES)
         (result,) = await asyncio.gather(confirming, return_exceptions=True)
         assert isinstance(result, RaftkvError | tuple)
@@ -550,7 +554,9 @@ async def test_a_removed_group_serves_no_client_until_it_is_added_again(is_reach
     await store.admins[HOME_GROUP_NAME].remove_group("g2", store.deadline)
     await store.settle()
     assert list(store.table.groups) == [HOME_GROUP_NAME, "g3"]
-    assert status(store, "g2") is (GroupStatus.REMOVED if is_reached else GroupStatus.MEMBER)
+    assert status(store, "g2") is (
+        GroupMembershipStatus.REMOVED if is_reached else GroupMembershipStatus.MEMBER
+    )
     await store.admins["g2"].report_to_home_cluster()
     sharding = store.services["g2"].database.sharding
     assert not sharding.has_store_wide_accounts

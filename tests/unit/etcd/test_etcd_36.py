@@ -8,13 +8,13 @@ import pytest
 
 from raftkv.etcd.formats import bolt
 from raftkv.etcd.formats.json_format import JsonCodec
-from raftkv.etcd.formats.messages import find_message_class
+from raftkv.etcd.formats.messages import get_message_class_by_name
 from raftkv.etcd.formats.snapshot_file import KEY_BUCKET, EtcdSnapshotReader, encode_key_bucket
 from raftkv.state_machine.store.row import pack_row
 
 
 def read(name: str, written: str) -> Any:
-    kind = find_message_class("etcdserverpb.RangeRequest").DESCRIPTOR
+    kind = get_message_class_by_name("etcdserverpb.RangeRequest").DESCRIPTOR
     return getattr(JsonCodec().decode(kind, f'{{"{name}": {written}}}'.encode()), name)
 
 

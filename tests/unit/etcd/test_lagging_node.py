@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.state_machine.commands import steps
-from raftkv.state_machine.engine.sharding.moves import execute
+from raftkv.state_machine.engine.sharding.moves import execute_sharding_step
 from tests.support.api.node import RestNode
 from tests.support.etcd.servers import Server
 
@@ -15,7 +15,7 @@ def test_call_is_rejected_after_catching_up(
     node: RestNode, gateway: Server, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
     async def catch_up(deadline: float) -> None:
-        execute(node.service.machine, "its id", steps.BeginSharding("g1", []))
+        execute_sharding_step(node.service.machine, "its id", steps.BeginSharding("g1", []))
 
     monkeypatch.setattr(node.service, "read_barrier", catch_up)
     assert "shard" in gateway.call(path).get("message", "")

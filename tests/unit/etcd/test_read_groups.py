@@ -78,7 +78,7 @@ class Reader:
 def reader(node: RestNode) -> Iterator[Reader]:
     node.store.put(b"a", b"1", None)
     node.store.put(b"b", b"2", None)
-    node.service.database.accounts.check_caught_up_since_startup()
+    node.service.database.accounts.poll_initial_catch_up()
     with node.loop.connect(node.port) as socket:
         yield Reader(node, socket)
     node.wait(lambda: node.is_idle)

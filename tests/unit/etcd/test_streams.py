@@ -314,7 +314,7 @@ def blocked(loop: MemoryLoop, tmp_path: Path) -> Iterator[RestNode]:
     node.restart(FakeService(restored(other.machine), cluster_id="cluster", archive_path=other.file.path))
     assert node.service.archive is not None
     node.run(node.service.archive.flush())
-    node.service.archive._guard.blocked_reason = "it is locked"
+    node.service.archive._error_guard.blocked_reason = "it is locked"
     yield node
     node.close()
 

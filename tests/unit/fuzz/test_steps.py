@@ -11,7 +11,7 @@ from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.sharding.owners import GroupEntry, ShardOwner, ShardOwnerTable
+from raftkv.state_machine.engine.sharding.owners import GroupEntry, ShardOwnership, ShardOwnerTable
 from raftkv.state_machine.idempotency.numbered_keys import ClientSessionRecord, pack_client_session
 from raftkv.state_machine.store.ring import SHARDS, shard_of_key
 from raftkv.state_machine.store.row import pack_row
@@ -30,7 +30,7 @@ LEASE = 300 * SHARDS + SHARD
 ROW = pack_row(b"v", 1, 1, 1, None, LEASE)
 CLIENT = pack_client_session(ClientSessionRecord("0" * 32, 5, 1, ()))
 TABLE = ShardOwnerTable(
-    "g1", {"g1": GroupEntry("group", "former", ())}, [ShardOwner("g1")] * SHARDS, "store", SHARDS
+    "g1", {"g1": GroupEntry("group", "former", ())}, [ShardOwnership("g1")] * SHARDS, "store", SHARDS
 )
 NUMBERS = (-1, 0, 1, 2, SHARDS, 1 << 62, (1 << 64) - 1, 1.5, float("inf"), float("nan"))
 WRONG = (*NUMBERS, True, None, b"", b"k", "", "a", [], [1], [KEY, b"row"], [KEY, None], {}, b"\x09" * SHARDS)

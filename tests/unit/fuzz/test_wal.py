@@ -26,7 +26,7 @@ from raftkv.storage.record import (
     encode_commit_record,
     encode_record,
 )
-from raftkv.storage.recovery import recover
+from raftkv.storage.recovery import recover_wal
 from raftkv.storage.segment import (
     FILE_HEADER_BYTES,
     SegmentHeader,
@@ -258,7 +258,7 @@ def test_a_length_beyond_the_file_takes_no_memory() -> None:
         files = segment(sound + huge)
         tracemalloc.start()
         try:
-            recovered = recover(files, DIRECTORY, HEADER.owner)
+            recovered = recover_wal(files, DIRECTORY, HEADER.owner)
             _, peak = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()

@@ -30,7 +30,9 @@ async def test_each_increment_of_a_copy_has_its_own_result(sim: Sim, monkeypatch
 
     async def instances(client: AsyncClient) -> None:
         for _ in range(10):
-            keys = client._executor._key_generator = copy(original._executor._key_generator)
+            keys = client._executor._idempotency_key_generator = copy(
+                original._executor._idempotency_key_generator
+            )
             monkeypatch.setattr(keys, "_pending_numbers", {})
 
             await asyncio.gather(*(increment(client) for _ in range(3)))

@@ -44,7 +44,7 @@ def test_small_expensive_commands_are_logged_once(with_cheap_commands: bool) -> 
     follower.turn()
     assert follower.replica.writes.pending_counts["batches"] >= 15
     cluster.advance(200)
-    assert not follower.replica.writes.is_active
+    assert not follower.replica.writes.has_pending_work
     assert sum(count for count, _ in follower.replica.writes.batch_stats) == 61 * len(commands)
 
 

@@ -333,12 +333,12 @@ def test_a_node_that_stops_answers() -> None:
     cluster = elected()
     asked = cluster.followers[0]
     request(cluster, asked, UpdateAddress(N1, "x:1"))
-    answers = dict(asked.replica.fail_all(ShuttingDown, "stopping"))
+    answers = dict(asked.replica.fail_pending_requests(ShuttingDown, "stopping"))
     assert isinstance(answers["request"], ShuttingDown)
     assert answers["request"].outcome is Outcome.NOT_APPLIED
     request(cluster, asked, UpdateAddress(N1, "x:1"))
     asked.turn()
-    answers = dict(asked.replica.fail_all(ShuttingDown, "stopping"))
+    answers = dict(asked.replica.fail_pending_requests(ShuttingDown, "stopping"))
     assert answers["request"].outcome is Outcome.UNKNOWN
 
 

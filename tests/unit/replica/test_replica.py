@@ -273,7 +273,7 @@ def test_at_the_end_everyone_is_told_what_is_true_for_them() -> None:
     leader.put(b"not in the log")
     leader.barrier("read")
     leader.turn()
-    told = dict(leader.replica.fail_all(ShuttingDown, "stopping"))
+    told = dict(leader.replica.fail_pending_requests(ShuttingDown, "stopping"))
     assert {ticket: error.outcome for ticket, error in told.items()} == {
         b"in the log": Outcome.UNKNOWN,
         b"not in the log": Outcome.NOT_APPLIED,

@@ -141,6 +141,6 @@ def test_what_a_broken_connection_lost_is_sent_again_at_once() -> None:
         for one in cluster.living:
             for other in cluster.living:
                 if one is not other:
-                    one.replica.on_bulk_link_up(other.name)
+                    one.replica.on_bulk_connection_up(other.name)
         cluster.advance(4_500, step_ms=10)
         assert isinstance(asked.answer("large"), PutResult)

@@ -71,7 +71,7 @@ def test_a_write_that_comes_back_within_a_snapshot_is_answered_as_unknown() -> N
     cluster.cut.add(writer.name)  # what it sent is on its way; it hears nothing
     cluster.settle()
     cluster.advance(200)
-    assert leader.machine.store.mod_revision(b"mine") > 0
+    assert leader.machine.store.get_mod_revision(b"mine") > 0
     leader.take_snapshot()
     cluster.cut.clear()
     cluster.advance(200)
@@ -127,7 +127,7 @@ def test_a_machine_that_the_log_does_not_join_is_refused() -> None:
 def test_only_the_snapshot_that_came_is_installed() -> None:
     _, leader, behind = elected_with_one_behind()
     meta, chunks = leader.snapshot
-    restoring = feed(behind.replica.create_restorer(), chunks)
+    restoring = feed(behind.replica.create_snapshot_restorer(), chunks)
     term, membership = leader.replica.node.current_term, behind.cluster.membership
     behind.replica.install_snapshot(leader.name, term, meta, membership, restoring)
     ready = behind.replica.take_ready()
@@ -143,11 +143,15 @@ def test_another_one_that_comes_in_the_same_turn_does_not_take_its_place() -> No
     meta, chunks = leader.snapshot
     term, members = leader.replica.node.current_term, leader.replica.node.membership
     behind.replica.install_snapshot(
-        leader.name, term, meta, members, feed(behind.replica.create_restorer(), chunks)
+        leader.name, term, meta, members, feed(behind.replica.create_snapshot_restorer(), chunks)
     )
     earlier = SnapshotMeta(Index(meta.index - 1), meta.term, meta.time_ms)
-    behind.replica.install_snapshot(leader.name, term, earlier, members, behind.replica.create_restorer())
-    behind.replica.install_snapshot(leader.name, term, meta, members, behind.replica.create_restorer())
+    behind.replica.install_snapshot(
+        leader.name, term, earlier, members, behind.replica.create_snapshot_restorer()
+    )
+    behind.replica.install_snapshot(
+        leader.name, term, meta, members, behind.replica.create_snapshot_restorer()
+    )
     behind.replica.apply(behind.replica.take_ready())
     assert behind.replica.last_applied == meta.index
     assert list(behind.machine.export()) == list(leader.machine.export())

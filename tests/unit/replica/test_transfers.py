@@ -220,7 +220,7 @@ def test_no_leader_in_time() -> None:
     request(cluster, asked, other.name, timeout_ms=100)
     due_ms = cluster.now_ms + 100
     cluster.advance(98)
-    assert asked.replica.due_at_ms <= due_ms, "it wakes in time to say so"
+    assert asked.replica.next_turn_at_ms <= due_ms, "it wakes in time to say so"
     assert "request" not in asked.answers
     cluster.advance(4)
     failure(asked, NoQuorum, Outcome.NOT_APPLIED)
@@ -233,7 +233,7 @@ def test_a_node_that_stops_tells_who_waits() -> None:
     request(cluster, asked, other.name)
     cluster.settle()
     assert asked.replica.pending_counts["transfers"] == 1
-    (answer,) = asked.replica.fail_all(ShuttingDown, "stopping")
+    (answer,) = asked.replica.fail_pending_requests(ShuttingDown, "stopping")
     assert answer[0] == "request"
     assert isinstance(answer[1], ShuttingDown)
     assert answer[1].outcome is Outcome.UNKNOWN

@@ -15,7 +15,7 @@ from raftkv.server.bootstrap.rules import (
     encode_bootstrap_message,
     find_blocking_members,
     format_rejection_advice,
-    is_listed_in_cluster,
+    may_accept_initial_state,
 )
 from raftkv.storage.bootstrap import InitialClusterState
 
@@ -120,8 +120,8 @@ def test_answers_are_read_as_they_were_written() -> None:
     assert rejected is not None
     for answer in (INITIAL_MEMBER, beginning, rejected):
         assert decode_bootstrap_message(encode_bootstrap_message(answer)) == answer
-    assert is_listed_in_cluster(beginning, INITIAL_MEMBER)
-    assert not is_listed_in_cluster(
+    assert may_accept_initial_state(beginning, INITIAL_MEMBER)
+    assert not may_accept_initial_state(
         beginning, InitialMember(NodeId("n2"), "other", "b:2", (NodeId("n2"),), "", 2)
     )
     for bad in (

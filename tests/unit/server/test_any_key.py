@@ -36,7 +36,7 @@ from raftkv.state_machine.commands.etcd import BeginImport, EtcdImport, ImportCh
 from raftkv.state_machine.engine.shards import shard_of_range
 from raftkv.state_machine.store.locks import shard_of_stored_key
 from raftkv.state_machine.store.ring import shard_of_key
-from raftkv.state_machine.store.row import FIRST_KEY, to_client_key, to_stored_key
+from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, to_client_key, to_stored_key
 from raftkv.state_machine.store.store import prefix_end
 from tests.support.server.embedded import add_group, with_token
 from tests.support.waiting import DEADLINE_S, until
@@ -49,7 +49,7 @@ TTL_S = 3600
 def test_the_translation_preserves_order_prefixes_and_shards() -> None:
     stored = list(map(to_stored_key, KEYS))
     assert stored == sorted(stored)
-    assert stored[0] == to_stored_key(b"") == FIRST_KEY
+    assert stored[0] == to_stored_key(b"") == FIRST_CLIENT_KEY
     assert list(map(to_client_key, stored)) == KEYS
     for key, its in zip(KEYS, stored, strict=True):
         assert prefix_end(its) == ((end := prefix_end(key)) and to_stored_key(end))
@@ -64,7 +64,9 @@ def keys_of(found: Iterable[Any]) -> list[bytes]:
 
 async def reserved_rows(nodes: list[Node]) -> list[Any]:
     pages = [
-        await node._started_runtime.database.open_range(b"", FIRST_KEY, allow_partial=True).read_page(None)
+        await node._started_runtime.database.open_range(b"", FIRST_CLIENT_KEY, allow_partial=True).read_page(
+            None
+        )
         for node in nodes
     ]
     return [row for page in pages for row in page.items]

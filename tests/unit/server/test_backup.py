@@ -117,7 +117,7 @@ async def test_the_log_comes_in_parts_until_it_is_compacted(
         with pytest.raises(BadRequest, match="doesn't exist"):
             read_log_excerpt(node.replica, node.machine, Index(last + 1), 900)
 
-        node.snapshots.retention.record_backup_progress(part.last_position.index)
+        node.snapshots.log_retention.record_backup_progress(part.last_position.index)
         await node.snapshots.take_snapshot()
         assert read_log_excerpt(node.replica, node.machine, part.last_position.index, 900) == rest
         with pytest.raises(RevisionCompacted):

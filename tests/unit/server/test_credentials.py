@@ -77,9 +77,9 @@ async def joins(url: str, token_file: Path, directory: Path) -> None:
     (config,) = configs(directory / "new", 1)
     async with open_http_discovery(config) as others:
         with pytest.raises(ValueError, match="requires credentials"):
-            await others.fetch_cluster(url)
+            await others.fetch_cluster_info(url)
     async with open_http_discovery(replace(config, root_token_file=token_file)) as others:
-        assert b'"members"' in await others.fetch_cluster(url)
+        assert b'"members"' in await others.fetch_cluster_info(url)
 
 
 async def test_a_cluster_that_is_not_created_yet(tmp_path: Path, token_file: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 from raftkv import Node, backup
 from raftkv.config import EXIT_CONFIG, Config
 from raftkv.errors import BadRequest, FatalNodeError
-from raftkv.state_machine.engine.custom_chunks import encode_custom_chunks
+from raftkv.state_machine.engine.custom_chunks import encode_custom_state_chunks
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.snapshot import SnapshotChecker
 from tests.support.server.embedded import configs
@@ -86,6 +86,6 @@ async def test_node_with_custom_state_refuses_to_send_its_log(tmp_path: Path) ->
 
 def test_checker_rejects_truncated_custom_state() -> None:
     checker = SnapshotChecker()
-    checker.feed(next(encode_custom_chunks(bytes(200_000), 0)))
+    checker.feed(next(encode_custom_state_chunks(bytes(200_000), 0)))
     with pytest.raises(ValueError, match="is missing"):
         checker.feed(next(KvMachine().export()))

@@ -8,7 +8,7 @@ import os
 from pathlib import Path
 
 from raftkv.server.monitors.corruption import CorruptionMonitor
-from raftkv.storage.segment import segment_name
+from raftkv.storage.segment import format_segment_name
 from raftkv.storage.snapshot_files import QUARANTINE_SUFFIX
 from tests.support.server.lone import Reluctant, lone
 from tests.support.virtual_time import advance
@@ -28,7 +28,7 @@ class Stubborn(Reluctant):
 async def test_a_replaced_log_that_cannot_be_removed_goes_with_a_later_pass(tmp_path: Path) -> None:
     files = Stubborn()
     async with lone(tmp_path, files, scrub_interval_s=1.0) as node:
-        replaced = tmp_path / (segment_name(1, 1) + QUARANTINE_SUFFIX)
+        replaced = tmp_path / (format_segment_name(1, 1) + QUARANTINE_SUFFIX)
         replaced.touch()
         monitor = CorruptionMonitor(node.core, node.begin, node.snapshots, node.worker)
         scrubbing = asyncio.create_task(monitor.run())

@@ -34,7 +34,7 @@ async def address() -> AsyncIterator[str]:
 
 async def test_split_cluster_response_is_read_completely(address: str, tmp_path: Path) -> None:
     async with open_http_discovery(*configs(tmp_path, 1)) as discovery:
-        assert await discovery.fetch_cluster(f"http://{address}") == b"first second"
+        assert await discovery.fetch_cluster_info(f"http://{address}") == b"first second"
 
 
 async def test_split_bootstrap_response_is_read_completely(address: str, tmp_path: Path) -> None:

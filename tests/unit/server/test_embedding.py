@@ -12,7 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv import Node, RaftkvError
 from raftkv.errors import BadRequest, FatalNodeError
-from raftkv.server.bootstrap.force_new_cluster import read_surviving_node
+from raftkv.server.bootstrap.force_new_cluster import load_surviving_node_state
 from raftkv.storage.disk import OsFileSystem
 from tests.support.server.embedded import configs
 from tests.support.state_machine.words import Words
@@ -63,7 +63,7 @@ async def test_a_recovery_refuses_to_leave_out_the_programs_state(tmp_path: Path
         if has_snapshot:
             await node._started_runtime.service.take_snapshot(after(DEADLINE_S * 1000))
     with pytest.raises(FatalNodeError, match=r"only support keys\. Nothing was changed"):
-        read_surviving_node(OsFileSystem(), config.data_dir)
+        load_surviving_node_state(OsFileSystem(), config.data_dir)
 
 
 async def test_a_node_that_can_not_start_says_why_and_lets_its_directory_go(tmp_path: Path) -> None:

@@ -65,7 +65,7 @@ async def test_a_restored_history_is_dated_before_the_first_write(monkeypatch: p
     running = asyncio.create_task(housekeeping(table).run(TaskIntervals().housekeeping_s))
     await advance(TaskIntervals().housekeeping_s * 1000 + 1)
     running.cancel()
-    assert (table.machine.timeline.start_history_ms, housekeeping(table)._next_command()) == (1_000_000, None)
+    assert (table.machine.timeline.history_start_ms, housekeeping(table)._next_command()) == (1_000_000, None)
 
 
 async def test_a_lease_that_is_due_is_ended_whatever_failed_before() -> None:

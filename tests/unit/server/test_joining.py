@@ -13,7 +13,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from raftkv.config import Address, Config, parse_cluster
+from raftkv.config import Address, Config, parse_cluster_members
 from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, StorageWrite, Term
 from raftkv.errors import FatalNodeError
 from raftkv.launcher import reserve_ports
@@ -41,7 +41,7 @@ def config(directory: Path, **fields: Any) -> Config:
         "data_dir": directory,
         "listen": Address("127.0.0.1", 8001),
         "peer_listen": Address("127.0.0.1", 9001),
-        "cluster": parse_cluster(CLUSTER),
+        "cluster": parse_cluster_members(CLUSTER),
     }
     return Config(**{**sound, **fields})
 
@@ -77,13 +77,13 @@ async def member(*answers: Any) -> AsyncIterator[tuple[str, list[str]]]:
 
 
 async def test_a_lone_initial_member_creates_its_cluster_once(tmp_path: Path) -> None:
-    lone = parse_cluster("n1=127.0.0.1:9001")
+    lone = parse_cluster_members("n1=127.0.0.1:9001")
     identity = await enter(config(tmp_path, cluster=lone))
     assert len(identity.cluster_id) == 16
     assert (identity.node_id, identity.contacts) == ("n1", {"n1": "127.0.0.1:9001"})
     for options in (
         {"cluster": lone},
-        {"cluster": parse_cluster(CLUSTER)},
+        {"cluster": parse_cluster_members(CLUSTER)},
         {"cluster": {}, "join": (NOWHERE,)},
     ):
         assert await enter(config(tmp_path, **options)) == identity
@@ -96,7 +96,7 @@ async def test_initial_members_create_a_cluster_over_their_ports_and_say_what_th
     tmp_path: Path,
 ) -> None:
     ports = reserve_ports(4)
-    cluster = parse_cluster(f"n1=127.0.0.1:{ports[0]},n2=127.0.0.1:{ports[1]}")
+    cluster = parse_cluster_members(f"n1=127.0.0.1:{ports[0]},n2=127.0.0.1:{ports[1]}")
     files, waiting = OsFileSystem(), asyncio.Event()
 
     def initial_member(node: str, number: int) -> asyncio.Task[NodeIdentity]:

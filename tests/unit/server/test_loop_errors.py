@@ -6,13 +6,13 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
-from raftkv.server.process import report_loop_error
+from raftkv.server.process import handle_loop_exception
 
 
 def is_logged(message: str, exception: Exception, **context: Any) -> bool:
     logged: list[object] = []
     loop: Any = SimpleNamespace(default_exception_handler=logged.append)
-    report_loop_error(loop, {"message": message, "exception": exception, **context})
+    handle_loop_exception(loop, {"message": message, "exception": exception, **context})
     return bool(logged)
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.server.bootstrap.rules import (
     build_initial_cluster_state,
-    build_local_description,
+    build_local_member_info,
     encode_bootstrap_message,
 )
 from tests.support.server.bootstrap import machines
@@ -24,7 +24,7 @@ async def test_who_was_told_of_the_cluster_does_not_call_itself_empty_any_more()
         assert n2.bootstrap is not None
         answers.append(
             n2.bootstrap.handle_bootstrap_request(
-                encode_bootstrap_message(build_local_description(n1.config, n1.identity))
+                encode_bootstrap_message(build_local_member_info(n1.config, n1.identity))
             )
         )
 
@@ -39,12 +39,12 @@ async def test_a_beginning_from_before_the_creator_lost_its_disk_comes_too_late(
 ) -> None:
     n1, n2, n3 = machines()
     n2.start()
-    initial_members = [build_local_description(each.config, each.identity) for each in (n1, n2, n3)]
+    initial_members = [build_local_member_info(each.config, each.identity) for each in (n1, n2, n3)]
     late = encode_bootstrap_message(build_initial_cluster_state(initial_members, "1" * 16, ()))
     n1.lose_disk()
     assert n2.bootstrap is not None
     n2.bootstrap.handle_bootstrap_request(
-        encode_bootstrap_message(build_local_description(n1.config, n1.identity))
+        encode_bootstrap_message(build_local_member_info(n1.config, n1.identity))
     )
     n2.bootstrap.handle_bootstrap_request(late)
     monkeypatch.setattr(n1, "answer", lambda question: late)

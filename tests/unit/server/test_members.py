@@ -64,8 +64,8 @@ class Process:
             node_id=N1,
             membership=membership,
             membership_index=Index(0),
-            is_repairing=False,
-            possible_memberships=[membership],
+            is_repairing_log=False,
+            committed_and_pending_memberships=[membership],
             leader=N2,
             commit_index=Index(0),
             role=None,
@@ -120,7 +120,7 @@ class Process:
         """A turn in which ``membership`` came into force."""
         self.node.membership, self.node.membership_index = membership, Index(since)
         self.node.can_campaign = N1 in membership.all_voters
-        self.members.after_turn(SimpleNamespace(membership=membership))  # type: ignore[arg-type]
+        self.members.handle_membership_change(SimpleNamespace(membership=membership))  # type: ignore[arg-type]
 
     async def look_for(self, seconds: float) -> None:
         for _ in range(round(seconds / 0.25)):
@@ -131,7 +131,7 @@ class Process:
 async def test_links_follow_the_membership_in_force() -> None:
     process = Process(THREE)
     process.members.start()
-    process.members.after_turn(SimpleNamespace(membership=None))  # type: ignore[arg-type]
+    process.members.handle_membership_change(SimpleNamespace(membership=None))  # type: ignore[arg-type]
     process.turn(Membership.from_voters("n1", "n2", addresses={"n1": "a:1", "n2": "b:9"}), 5)
     assert process.linked == [(listed(N2, N3), "a:1"), ({N2: "b:9"}, "a:1")]
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.config import parse_cluster
+from raftkv.config import parse_cluster_members
 from raftkv.consensus.types import Index, Learner, Membership, NodeId
 from raftkv.database.types import Quota
 from raftkv.errors import Overloaded, QuotaExceeded
@@ -154,7 +154,7 @@ async def test_a_full_log_is_reported_until_the_snapshot_is_done(tmp_path: Path)
         assert node.snapshots.is_taking_snapshot
         assert monitor.status_fields() == {}
         await node.fill(5, 14, 100_000)
-        monitor.after_turn()
+        monitor.refresh_usage()
         assert monitor.status_fields() == {"log_at_limit": True, "log_full": True}
         assert monitor.quota.blocking_members_text == "n1 (the leader)"
         assert not node.replica.node.is_replication_paused
@@ -169,7 +169,7 @@ async def test_a_full_log_is_reported_until_the_snapshot_is_done(tmp_path: Path)
     ("connected", "age_ms", "waits"), [(True, 0, True), (False, 0, False), (True, 9e3, False)]
 )
 async def test_the_full_log_of_a_peer(tmp_path: Path, connected: bool, age_ms: float, waits: bool) -> None:
-    async with lone(tmp_path, cluster=parse_cluster("n1=127.0.0.1:2,n2=127.0.0.1:3")) as node:
+    async with lone(tmp_path, cluster=parse_cluster_members("n1=127.0.0.1:2,n2=127.0.0.1:3")) as node:
         peer = PeerView(NodeId("n2"), "a:1", connected, None, {"log_at_limit": True}, age_ms)
         assert bool(monitor_of(node, 0, peer).quota.blocking_members_text) == waits
 

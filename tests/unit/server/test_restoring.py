@@ -251,10 +251,12 @@ async def test_with_both_options_a_node_creates_the_cluster_or_joins_it(members:
 
 def test_the_mark_of_a_restore_is_stable_and_depends_on_each_option(tmp_path: Path) -> None:
     config = replace(configs(tmp_path, 1)[0], restore_from="s3://backups/prod")
-    assert config.restore_mark == replace(config, restore_at="latest").restore_mark == "a3e19aae"
+    assert (
+        config.restore_fingerprint == replace(config, restore_at="latest").restore_fingerprint == "a3e19aae"
+    )
     changes: dict[str, Any] = {"from": "other", "at": "1h", "name": "2", "group": "g2", "bump_revision": 0}
     for name, value in changes.items():
-        assert replace(config, **{f"restore_{name}": value}).restore_mark != config.restore_mark
+        assert replace(config, **{f"restore_{name}": value}).restore_fingerprint != config.restore_fingerprint
 
 
 async def test_members_whose_files_differ_create_no_cluster(

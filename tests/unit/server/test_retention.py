@@ -24,9 +24,9 @@ def behind(node: Lone, **members: int) -> None:
         NodeId(name): Progress(Index(index + 1), 0.0, has_responded=True, match_index=Index(index))
         for name, index in members.items()
     }
-    role, needed_after = leader(**progress), node.snapshots.retention.refresh_retention_indexes
+    role, needed_after = leader(**progress), node.snapshots.log_retention.refresh_retention_indexes
     pytest.MonkeyPatch().setattr(
-        node.snapshots.retention, "refresh_retention_indexes", lambda _, begin: needed_after(role, begin)
+        node.snapshots.log_retention, "refresh_retention_indexes", lambda _, begin: needed_after(role, begin)
     )
 
 
@@ -41,7 +41,7 @@ async def test_what_follows_a_snapshot_stays_until_its_receiver_has_caught_up(tm
     """However many are taken meanwhile: else a member on a slow link would get one after the other."""
     async with lone(tmp_path) as node:
         sent = await begin_after_snapshot(node)
-        with node.snapshots.retention.retain_while_sending(N2, Index(sent)):
+        with node.snapshots.log_retention.retain_while_sending(N2, Index(sent)):
             for _ in range(3):
                 assert await begin_after_snapshot(node) == sent
         assert await begin_after_snapshot(node) == sent, "it has yet to install what arrived"
@@ -74,7 +74,7 @@ async def test_a_large_store_keeps_more_than_the_log_between_two_snapshots(tmp_p
     async with lone(tmp_path, max_kept_log_bytes=10_000) as node:
         await node.fill(1, 100, value_bytes=10_000)
         sent = await begin_after_snapshot(node, 0)
-        with node.snapshots.retention.retain_while_sending(N2, Index(sent)):
+        with node.snapshots.log_retention.retain_while_sending(N2, Index(sent)):
             await node.fill(1, 30, value_bytes=10_000)
             assert await begin_after_snapshot(node, 0) == sent
 

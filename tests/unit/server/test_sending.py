@@ -82,7 +82,7 @@ async def leader(
 
 async def test_the_newest_is_sent_and_the_core_told(tmp_path: Path) -> None:
     async with leader(tmp_path) as (node, sender, wire, ended):
-        sender.after_turn(asks(N2))
+        sender.start_requested_transfers(asks(N2))
         await until(lambda: ended)
         ((peer, offer, chunks),) = wire.arrived
         assert (peer, offer.meta) == (N2, node.snapshots.newest_snapshot.meta)
@@ -104,7 +104,7 @@ async def test_a_file_that_is_opened_too_late_is_closed(
         monkeypatch.setattr(node.snapshots.snapshot_store, "open", open_file)
         reader = cast(MemoryWorker, sender._io_thread)
         reader.pause()
-        sender.after_turn(asks(N2))
+        sender.start_requested_transfers(asks(N2))
         await until(lambda: reader.waiting)
         sender.stop()
         await until(lambda: not sender.status())
@@ -115,7 +115,7 @@ async def test_a_file_that_is_opened_too_late_is_closed(
 async def test_several_at_once(tmp_path: Path) -> None:
     async with leader(tmp_path) as (_, sender, wire, ended):
         wire.open.clear()
-        sender.after_turn(asks(N2, N3))
+        sender.start_requested_transfers(asks(N2, N3))
         await until(lambda: wire.under_way == 2)
         assert list(sender.status()) == [N2, N3]
         wire.open.set()
@@ -129,7 +129,7 @@ async def test_the_core_is_told_of_a_failure_later_each_time(tmp_path: Path) -> 
         took_s = []
         for number in range(1, 5):
             start_s = loop.time()
-            sender.after_turn(asks(N2))
+            sender.start_requested_transfers(asks(N2))
             await until(lambda: len(ended) == number)  # noqa: B023
             took_s.append(loop.time() - start_s)
         assert wire.attempts == 4
@@ -143,11 +143,11 @@ async def test_a_damaged_one_is_set_aside_and_a_new_one_taken(tmp_path: Path) ->
         data = bytearray(path.read_bytes())
         data[-100] ^= 1
         path.write_bytes(data)
-        sender.after_turn(asks(N2))
+        sender.start_requested_transfers(asks(N2))
         await until(lambda: ended)
         assert wire.arrived == []
         assert node.names() == [path.name + ".damaged"]
-        sender.after_turn(asks(N2))
+        sender.start_requested_transfers(asks(N2))
         await until(lambda: len(ended) == 2)
         assert wire.arrived[0][2] == [chunk for chunk in node.chunks() if chunk]
 
@@ -155,7 +155,7 @@ async def test_a_damaged_one_is_set_aside_and_a_new_one_taken(tmp_path: Path) ->
 async def test_who_leads_no_more_sends_no_further(tmp_path: Path) -> None:
     async with leader(tmp_path, bytes_per_s=2_000_000) as (node, sender, wire, ended):
         wire.open.clear()
-        sender.after_turn(asks(N2))
+        sender.start_requested_transfers(asks(N2))
         await until(lambda: wire.under_way)
         node.replica.node._state.current_term = Term(99)
         wire.open.set()
@@ -166,9 +166,9 @@ async def test_who_leads_no_more_sends_no_further(tmp_path: Path) -> None:
 async def test_asked_again_it_begins_anew(tmp_path: Path) -> None:
     async with leader(tmp_path) as (_, sender, wire, ended):
         wire.open.clear()
-        sender.after_turn(asks(N2))
+        sender.start_requested_transfers(asks(N2))
         await until(lambda: wire.under_way)
-        sender.after_turn(asks(N2))
+        sender.start_requested_transfers(asks(N2))
         await until(lambda: wire.attempts == 2 and wire.under_way == 1)
         assert ended == [], "the first one's end says nothing of the second"
         wire.open.set()
@@ -180,7 +180,7 @@ async def test_the_rate_is_shared(tmp_path: Path) -> None:
     loop = asyncio.get_running_loop()
     async with leader(tmp_path, bytes_per_s=1_000_000) as (node, sender, _, ended):
         start_s = loop.time()
-        sender.after_turn(asks(N2, N3))
+        sender.start_requested_transfers(asks(N2, N3))
         await until(lambda: len(ended) == 2)
         assert loop.time() - start_s > 0.7 * 2 * node.snapshots.newest_snapshot.size_bytes / 1_000_000
 
@@ -189,7 +189,7 @@ async def test_the_log_waits_for_its_way(tmp_path: Path) -> None:
     async with leader(tmp_path) as (node, sender, wire, ended):
         sent = node.snapshots.newest_snapshot.meta
         wire.open.clear()
-        sender.after_turn(asks(N2))
+        sender.start_requested_transfers(asks(N2))
         await until(lambda: wire.under_way)
         await node.fill(1, 5)
         await node.snapshots.take_snapshot()

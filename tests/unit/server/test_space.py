@@ -120,12 +120,15 @@ def joint_views(**states: str) -> list[PeerView]:
 def test_a_joint_membership_needs_space_in_each_half(first: str, second: str) -> None:
     me, own = NodeId("n1"), LocalDiskSpace(100)
     both = assess_cluster_space(JOINT, me, own, joint_views(**{first: "waits", second: "waits"}))
-    assert (both.free_bytes, both.shortage_reason) == (0, "")
+    assert (both.free_bytes, both.write_rejection_reason) == (0, "")
     assert f"full disk of {first} and {second}" in both.disk_full_reason
 
     one = assess_cluster_space(JOINT, me, own, joint_views(**{first: "waits", second: "away"}))
     assert one.free_bytes == 0
-    assert f"on {first}, which the majority needs while this node can't reach {second}" in one.shortage_reason
+    assert (
+        f"on {first}, which the majority needs while this node can't reach {second}"
+        in one.write_rejection_reason
+    )
     assert f"full disk of {first}:" in one.disk_full_reason
 
 
@@ -133,7 +136,7 @@ def test_a_joint_membership_tolerates_one_full_disk_in_each_half() -> None:
     space = assess_cluster_space(
         JOINT, NodeId("n1"), LocalDiskSpace(100), joint_views(n2="waits", n4="waits")
     )
-    assert (space.free_bytes, space.shortage_reason, space.disk_full_reason) == (100, "", "")
+    assert (space.free_bytes, space.write_rejection_reason, space.disk_full_reason) == (100, "", "")
 
 
 class Volume(Reluctant):

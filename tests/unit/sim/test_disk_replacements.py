@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from raftkv.consensus.types import Entry, EntryKind, Index, Term
-from raftkv.sim import play
+from raftkv.sim import simulate_seed
 from raftkv.sim.faults.swarm import (
     BOOTSTRAP_FAULT,
     DISK_REPLACEMENT_FAULTS,
@@ -44,7 +44,7 @@ def test_the_others_are_as_they_were_drawn() -> None:
 def test_initial_members_create_their_cluster_under_faults() -> None:
     """... and it serves them: each run ends with that."""
     seeds = [seed for seed in range(200) if BOOTSTRAP_FAULT in dict(Simulation(seed).plan.fault_rates)][:6]
-    reports = [play(seed) for seed in seeds]
+    reports = [simulate_seed(seed) for seed in seeds]
     assert [report.failure for report in reports] == [None] * 6
     assert sum(report.probes["initial member ended before it joined"] for report in reports) > 5
 

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.consensus.messages import AppendEntries, Envelope, Heartbeat
 from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Term
-from raftkv.sim import play
+from raftkv.sim import simulate_seed
 from raftkv.sim.faults.swarm import GRAY_FAILURE_TRIALS, GRAY_FAULTS, draw_base_plan, maybe_add_gray_failures
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.files import SimFileSystem
@@ -35,7 +35,7 @@ def test_some_seeds_have_them_and_the_others_are_as_they_were_drawn() -> None:
 @pytest.mark.parametrize("trial", GRAY_FAILURE_TRIALS)
 def test_a_cluster_with_one_gray_failure_serves(trial: str) -> None:
     """Further seeds are tried by ``raftkv simulate``."""
-    report = play(next(seed for seed in range(60) if Simulation(seed).plan.gray_failure == trial))
+    report = simulate_seed(next(seed for seed in range(60) if Simulation(seed).plan.gray_failure == trial))
     assert report.failure is None
     assert report.probes[f"trial {trial}"] == 1
 

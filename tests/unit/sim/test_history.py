@@ -12,20 +12,20 @@ from click.testing import CliRunner
 from raftkv.cli import main
 from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import RevisionCompacted
-from raftkv.sim import play
+from raftkv.sim import simulate_seed
 from raftkv.sim.history.clients import RelativeTime
 from raftkv.sim.history.model import (
     HistoryModel,
-    ModelVersion,
+    KeyVersionRecord,
     ObservedVersion,
     ObservedWatchEvent,
     PendingRollback,
 )
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.history.run import HistorySimulation
-from raftkv.sim.history.workload import SETTING_KEYS, SETTINGS
+from raftkv.sim.history.workload import LONG_LIVED_KEYS, LONG_LIVED_SELECTOR
 from raftkv.sim.probes import HISTORY_PROBES, PROBES
-from raftkv.sim.report import play_and_report
+from raftkv.sim.report import run_and_report
 from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.commands.operations import Put
 from tests.support.scale import scaled
@@ -42,14 +42,14 @@ def model() -> HistoryModel:
     for revision, value in (RED, BLUE):
         world.run(10.0 * revision)
         model.record_version(
-            KEY, "cluster", ModelVersion(revision, value, "ada", proposed_at_ms=world.now_ms)
+            KEY, "cluster", KeyVersionRecord(revision, value, "ada", proposed_at_ms=world.now_ms)
         )
     world.run(30.0)
     return model
 
 
 def test_healthy_members_know_the_past() -> None:
-    done = play_and_report(HistorySimulation(0, plan=HistoryPlan(duration_ms=4_000.0)))
+    done = run_and_report(HistorySimulation(0, plan=HistoryPlan(duration_ms=4_000.0)))
     assert done.failure is None, done.trace
     assert done.probes["member knows the past"]
     assert not done.outcomes["compacted"]
@@ -61,7 +61,7 @@ def test_no_seed_fails_and_every_situation_occurs() -> None:
     for seed in range(100):
         if seed >= scaled(8) and all(probes[name] for name in HISTORY_PROBES):
             break
-        done = play(seed, history=True)
+        done = simulate_seed(seed, test_history=True)
         assert done.failure is None, f"seed {seed}: {done.failure}\n{done.trace}"
         probes.update(done.probes)
     assert [name for name in HISTORY_PROBES if not probes[name]] == []
@@ -80,13 +80,13 @@ def test_the_command_gives_archives_to_every_eighth_seed() -> None:
 
 @pytest.mark.parametrize("shown", [None, BLUE, ObservedVersion(1, b"rod")])
 def test_a_wrong_version_is_noticed(model: HistoryModel, shown: ObservedVersion | None) -> None:
-    model.check_observed_version("n1", model.make_point_between("then", 15, 15), KEY, RED, 30)
+    model.check_observed_version("n1", model.make_point_in_time_range("then", 15, 15), KEY, RED, 30)
     with pytest.raises(InvariantViolation, match="at then, not"):
-        model.check_observed_version("n1", model.make_point_between("then", 15, 15), KEY, shown, 30)
+        model.check_observed_version("n1", model.make_point_in_time_range("then", 15, 15), KEY, shown, 30)
 
 
 def test_members_must_agree_where_two_answers_are_possible(model: HistoryModel) -> None:
-    moment = model.make_point_between("then", 15, 25)
+    moment = model.make_point_in_time_range("then", 15, 25)
     model.check_observed_version("n1", moment, KEY, BLUE, 30)
     with pytest.raises(InvariantViolation, match="others"):
         model.check_observed_version("n2", moment, KEY, RED, 30)
@@ -95,22 +95,24 @@ def test_members_must_agree_where_two_answers_are_possible(model: HistoryModel) 
 def test_a_purged_version_is_noticed_in_answers_and_files(model: HistoryModel) -> None:
     model.record_purge(KEY, 25)
     model.check_observed_version(
-        "n1", model.make_point_between("then", 15, 15), KEY, RED, 29
+        "n1", model.make_point_in_time_range("then", 15, 15), KEY, RED, 29
     )  # asked before the purge had ended
     model.check_purged_values_erased("n1", b"..blue..")
     with pytest.raises(InvariantViolation, match="purged"):
-        model.check_observed_version("n1", model.make_point_between("then", 15, 15), KEY, RED, 31)
+        model.check_observed_version("n1", model.make_point_in_time_range("then", 15, 15), KEY, RED, 31)
     with pytest.raises(InvariantViolation, match="purged"):
         model.check_purged_values_erased("n1", b"..red..")
 
 
 def test_lists_must_say_that_something_is_missing(model: HistoryModel) -> None:
-    model.check_listed_versions("n1", KEY, [ModelVersion(*BLUE)], 30, complete_after_ms=15)
+    model.check_listed_versions("n1", KEY, [KeyVersionRecord(*BLUE)], 30, complete_after_ms=15)
     with pytest.raises(InvariantViolation, match="lists"):
-        model.check_listed_versions("n1", KEY, [ModelVersion(*BLUE)], 30, complete_after_ms=5)
+        model.check_listed_versions("n1", KEY, [KeyVersionRecord(*BLUE)], 30, complete_after_ms=5)
     with pytest.raises(InvariantViolation, match="no change"):
-        model.check_unchanged(
-            "n1", (model.make_point_between("then", 15, 15), model.make_point_during_request("now", 30)), KEY
+        model.check_key_omitted_from_diff(
+            "n1",
+            (model.make_point_in_time_range("then", 15, 15), model.make_point_during_request("now", 30)),
+            KEY,
         )
     with pytest.raises(InvariantViolation, match="a watch"):
         model.check_watch_events(
@@ -122,15 +124,18 @@ def test_lists_must_say_that_something_is_missing(model: HistoryModel) -> None:
 
 def test_a_rollback_must_write_the_old_value_and_nothing_else(model: HistoryModel) -> None:
     rollback = PendingRollback(
-        KEY.__eq__, model.make_point_between("then", 15, 15), model.make_point_during_request("now", 30), 30
+        KEY.__eq__,
+        model.make_point_in_time_range("then", 15, 15),
+        model.make_point_during_request("now", 30),
+        30,
     )
     model.pending_rollbacks += [rollback] * 3
     model.finish_and_check_rollback("n1", rollback, skipped=[KEY])
     with pytest.raises(InvariantViolation, match="reports a rollback"):
         model.finish_and_check_rollback("n1", rollback, skipped=[])
     with pytest.raises(InvariantViolation, match="wrongly changes"):
-        model.record_version(KEY, "cluster", ModelVersion(3, None))
-    model.record_version(KEY, "cluster", ModelVersion(3, b"red", proposed_at_ms=30))
+        model.record_version(KEY, "cluster", KeyVersionRecord(3, None))
+    model.record_version(KEY, "cluster", KeyVersionRecord(3, b"red", proposed_at_ms=30))
     model.finish_and_check_rollback("n1", rollback, skipped=[])
 
 
@@ -142,15 +147,15 @@ class GroupRemoved(HistorySimulation):
         self._is_set_back_first = is_set_back_first
 
     async def run_scenario(self) -> None:
-        home, operators, server = self.groups[0], self.operators, self.clusters.member_servers()[0]
+        home, operators, server = self.groups[0], self.operators, self.clusters.list_member_servers()[0]
         set_back = partial(home.faults.history.set_clock_skew, [server], -3_600_000.0)
         await asyncio.sleep(0.5)
-        before = (await self.clients.fetch_and_check_diff(server, SETTINGS, RelativeTime(1))).until
+        before = (await self.clients.fetch_and_check_diff(server, LONG_LIVED_SELECTOR, RelativeTime(1))).until
         await operators.add_second_group()
-        await operators.move_some_shards_to_second_group()
+        await operators.move_random_shards_to_second_group()
         if self._is_set_back_first:
             set_back()
-        for key in SETTING_KEYS:
+        for key in LONG_LIVED_KEYS:
             self.workload.submit_write(key, Put(key, self.workload.next_unique_value()))
         await asyncio.sleep(1.0)
         await operators.remove_second_group()
@@ -158,11 +163,11 @@ class GroupRemoved(HistorySimulation):
             set_back()
         await asyncio.sleep(1.0)
         with pytest.raises(RevisionCompacted, match="a group was removed"):
-            await self.clients.fetch_and_check_diff(server, SETTINGS, before)
+            await self.clients.fetch_and_check_diff(server, LONG_LIVED_SELECTOR, before)
         await self.run_final_checks()
 
 
 @pytest.mark.parametrize("is_set_back_first", [True, False])
 def test_the_removal_of_a_group_ends_exactly_the_history_before_it(is_set_back_first: bool) -> None:
-    done = play_and_report(GroupRemoved(is_set_back_first=is_set_back_first))
+    done = run_and_report(GroupRemoved(is_set_back_first=is_set_back_first))
     assert done.failure is None, done.trace

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import Entry, EntryKind, Index, Membership, NodeId, Term
-from raftkv.sim import play
+from raftkv.sim import simulate_seed
 from raftkv.sim.checks.safety_checks import SafetyChecker
 from raftkv.sim.faults.operators import draw_membership_change
 from raftkv.sim.faults.swarm import MEMBER_CHANGE_FAULT, draw_base_plan, maybe_add_spare_servers
@@ -40,9 +40,9 @@ def test_what_is_committed_last_counts() -> None:
         Entry(Index(2), Term(1), EntryKind.CONFIG, 0, encode_membership(other)),
         Entry(Index(3), Term(1), EntryKind.NOOP, 0, b""),
     ]
-    assert SafetyChecker(SimWorld(0), {}, log, one).membership == other
-    assert SafetyChecker(SimWorld(0), {}, log[:1], one).membership == one
-    assert SafetyChecker(SimWorld(0), {}, [], other).membership == other
+    assert SafetyChecker(SimWorld(0), {}, log, one).committed_membership == other
+    assert SafetyChecker(SimWorld(0), {}, log[:1], one).committed_membership == one
+    assert SafetyChecker(SimWorld(0), {}, [], other).committed_membership == other
 
 
 def test_every_change_is_drawn() -> None:
@@ -55,6 +55,6 @@ def test_every_change_is_drawn() -> None:
 def test_members_change_in_some_runs() -> None:
     """... and clients are served by those who are members then: each run ends with that."""
     seeds = [seed for seed in range(60) if Simulation(seed).plan.spare_count][:6]
-    reports = [play(seed) for seed in seeds]
+    reports = [simulate_seed(seed) for seed in seeds]
     assert [report.failure for report in reports] == [None] * 6
     assert sum(report.probes["members changed"] for report in reports) > 5

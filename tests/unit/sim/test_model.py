@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus.types import InvariantViolation
-from raftkv.sim.checks.reference import ReferenceChecker
+from raftkv.sim.checks.reference import ReferenceModelChecker
 from raftkv.state_machine.commands import cost
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key
+from raftkv.state_machine.idempotency.numbered_keys import format_sequenced_key
 from tests.support.state_machine.encoded import (
     encode_as_user,
     encode_batch_of,
@@ -67,23 +67,23 @@ STEPS = (  # (cluster time, command): each changes something
     (220, encode_put(b"h", b"8", ttl_ms=500)),
     (230, encode_put(b"h", b"9")),  # and with its key, that of its own
     (240, encode_revoke(9)),
-    (250, encode_once(format_numbered_key(CLIENT, 1, 1), b"print", encode_increment(b"n", 1))),
-    (260, encode_once(format_numbered_key(CLIENT, 3, 3), b"print", encode_increment(b"n", 1))),
-    (270, encode_once(format_numbered_key(CLIENT, 1, 1), b"print", encode_increment(b"n", 1))),  # late
+    (250, encode_once(format_sequenced_key(CLIENT, 1, 1), b"print", encode_increment(b"n", 1))),
+    (260, encode_once(format_sequenced_key(CLIENT, 3, 3), b"print", encode_increment(b"n", 1))),
+    (270, encode_once(format_sequenced_key(CLIENT, 1, 1), b"print", encode_increment(b"n", 1))),  # late
     (280, encode_delete_range(b"", None, 2)),
     (290, encode_delete_range(b"", None)),
     (300, encode_as_user("ada", encode_once("hers", b"print", encode_grant(500)))),
     (310, encode_as_user("bob", encode_once("hers", b"other", encode_put(b"i", b"z", ttl_ms=500)))),
     (320, encode_once("hers", b"print", encode_grant(500))),  # credentials have become optional
     (330, encode_as_user("ada", COUNT)),  # and required
-    (340, encode_as_user("ada", encode_once(format_numbered_key("0" * 32, 1, 1), b"print",
+    (340, encode_as_user("ada", encode_once(format_sequenced_key("0" * 32, 1, 1), b"print",
     encode_grant(500)))),
 )  # fmt: skip
 
 
-def played(steps: int) -> tuple[ReferenceChecker, KvMachine]:
+def played(steps: int) -> tuple[ReferenceModelChecker, KvMachine]:
     """A reference that knows all of ``STEPS``, and a machine that has done the first of them."""
-    reference, whole, machine = ReferenceChecker(), KvMachine(), KvMachine()
+    reference, whole, machine = ReferenceModelChecker(), KvMachine(), KvMachine()
     for position, (time_ms, command) in enumerate(STEPS):
         data = whole.encode_batch(BatchId("n1", 1, position + 1, position + 1), [command])
         reference.check_batch_results(position, time_ms, data, whole.apply(time_ms, data))
@@ -145,7 +145,7 @@ COSTLY = [
 @pytest.mark.parametrize("together", [1, 3, len(COSTLY)])
 def test_it_knows_what_commands_cost(work_limit: int, together: int) -> None:
     """... to the step, by themselves and with others in their entry."""
-    reference, machine = ReferenceChecker(), KvMachine()
+    reference, machine = ReferenceModelChecker(), KvMachine()
     beginning = [encode_level(FEATURE_LEVEL), encode_grant(1000, 7)]
     entries = [[each] for each in beginning]
     entries += [COSTLY[at : at + together] for at in range(0, len(COSTLY), together)]
@@ -164,7 +164,7 @@ def test_a_change_that_differs_is_seen_at_once() -> None:
 
 
 def test_time_that_goes_back_is_seen() -> None:
-    reference, machine = ReferenceChecker(), KvMachine()
+    reference, machine = ReferenceModelChecker(), KvMachine()
     first, second = (
         machine.encode_batch(BatchId("n1", 1, seq, seq), [encode_delete(b"k")]) for seq in (1, 2)
     )

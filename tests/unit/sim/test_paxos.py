@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from raftkv.sim import play
+from raftkv.sim import simulate_seed
 from tests.support.scale import SCALE, scaled
 
 PROBES = ("log promised", "fault divergent_logs")
@@ -17,7 +17,7 @@ PROBES = ("log promised", "fault divergent_logs")
 def test_no_seed_fails(consensus: str) -> None:
     hits = Counter[str]()
     for seed in range(scaled(30)):
-        report = play(seed, consensus=consensus)
+        report = simulate_seed(seed, consensus=consensus)
         assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
         hits.update(report.probes)
         if seed >= 7 and all(hits[probe] for probe in PROBES):

@@ -13,14 +13,14 @@ def test_who_dismisses_a_peer_and_wants_it_again_is_linked_both_ways() -> None:
     sim.network.is_reliable = True
     sim.world.run(5_000.0)
     one, other = list(sim.servers.values())[:2]
-    assert one.peer_network is not None
+    assert one.peer_transport is not None
     addresses = {name: f"{name}:1" for name in sim.servers if name != one.name}
-    one.peer_network.set_peers(addresses, incarnations={other.name: Incarnation("another disk", 9, "id")})
-    links = {view.node: view.connected for view in one.peer_network.get_peer_views()}
+    one.peer_transport.set_peers(addresses, incarnations={other.name: Incarnation("another disk", 9, "id")})
+    links = {view.node: view.connected for view in one.peer_transport.get_peer_views()}
     assert not links[other.name]
-    one.peer_network.set_peers(addresses)
+    one.peer_transport.set_peers(addresses)
     sim.world.run(10_000.0)
-    assert all(view.connected for view in one.peer_network.get_peer_views())
+    assert all(view.connected for view in one.peer_transport.get_peer_views())
     sim.close()
 
 

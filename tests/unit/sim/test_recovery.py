@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from raftkv.archive.archive import Archive
-from raftkv.sim import play
-from raftkv.sim.history.plan import SETTINGS_ARCHIVE_BYTES, HistoryPlan
+from raftkv.sim import simulate_seed
+from raftkv.sim.history.plan import SMALL_ARCHIVE_BYTES, HistoryPlan
 from raftkv.sim.history.run import HistorySimulation
-from raftkv.sim.report import play_and_report
+from raftkv.sim.report import run_and_report
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.plan import SimulationPlan
 
@@ -31,7 +31,7 @@ QUIET = SimulationPlan(
 def test_only_members_that_cannot_repair_their_data_are_replaced(
     fault: str, repairs: bool, replacements: int
 ) -> None:
-    done = play_and_report(
+    done = run_and_report(
         Simulation(0, plan=replace(QUIET, fault_rates=((fault, 5.0),), repairs_corruption=repairs))
     )
     assert done.failure is None, done.trace
@@ -45,11 +45,11 @@ def test_an_ailment_in_a_sharded_store_is_noticed(monkeypatch: pytest.MonkeyPatc
         "raftkv.sim.run.find_health_problems", lambda server: ["it is ill"] * (server.name == "n21")
     )
     monkeypatch.setattr("raftkv.sim.sharding.groups._SETTLE_TIMEOUT_MS", 15_000.0)
-    assert "n21: it is ill" in str(play(1, groups=2).failure)
+    assert "n21: it is ill" in str(simulate_seed(1, group_count=2).failure)
 
 
 @pytest.mark.deep
 def test_a_small_archive_may_not_warn_without_a_cause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Archive, "_newest_evicted_change_age_ms", 1_000)
-    plan = HistoryPlan(duration_ms=2_000.0, node_count=1, archive_limits_bytes=(SETTINGS_ARCHIVE_BYTES,))
-    assert "lacks space for its history" in str(play_and_report(HistorySimulation(0, plan=plan)).failure)
+    plan = HistoryPlan(duration_ms=2_000.0, node_count=1, archive_limits_bytes=(SMALL_ARCHIVE_BYTES,))
+    assert "lacks space for its history" in str(run_and_report(HistorySimulation(0, plan=plan)).failure)

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from raftkv.sim.faults.swarm import draw_base_plan
-from raftkv.sim.report import SimulationReport, play_and_report
+from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.sim.run import Simulation
 from tests.support.scale import scaled
 from tools.mutants.damage import SCENARIOS
@@ -32,7 +32,7 @@ def play_with_repairs(seed: int) -> SimulationReport:
         repairs_corruption=True,
         scrub_interval_ms=plan.duration_ms / 5 * (seed % 2),
     )
-    return play_and_report(Simulation(seed, consensus=("raft", "paxos", "mixed")[seed % 3], plan=plan))
+    return run_and_report(Simulation(seed, consensus=("raft", "paxos", "mixed")[seed % 3], plan=plan))
 
 
 @pytest.mark.deep

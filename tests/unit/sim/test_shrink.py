@@ -9,8 +9,8 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
-from raftkv.sim import SimulationReport, play
-from raftkv.sim.shrink import shrink
+from raftkv.sim import SimulationReport, simulate_seed
+from raftkv.sim.shrink import shrink_failing_run
 from raftkv.sim.world.plan import ScheduledFault
 from tools.mutants.table import MUTANTS
 
@@ -35,7 +35,7 @@ def fails_with(
         return report(sorted(only), failure.format(sorted(only)) if only >= set(needed) else None)
 
     every = tuple(range(1, total + 1))
-    return shrink(report(every, failure.format(every)), play_only=play_only), tried
+    return shrink_failing_run(report(every, failure.format(every)), run_with_faults=play_only), tried
 
 
 def test_only_the_faults_that_matter_are_left() -> None:
@@ -53,7 +53,7 @@ def test_another_failure_is_not_the_same() -> None:
     def play_only(seed: int, only: frozenset[int]) -> SimulationReport:
         return report(sorted(only), "Other: something else")
 
-    assert numbers_in(shrink(report((1, 2), "Broken: a"), play_only=play_only)) == (1, 2)
+    assert numbers_in(shrink_failing_run(report((1, 2), "Broken: a"), run_with_faults=play_only)) == (1, 2)
 
 
 def test_it_gives_up_after_its_runs() -> None:
@@ -63,17 +63,17 @@ def test_it_gives_up_after_its_runs() -> None:
         runs.append(only)
         return report(sorted(only), None)
 
-    shrunk = shrink(report(range(100), "Broken: a"), max_runs=10, play_only=play_only)
+    shrunk = shrink_failing_run(report(range(100), "Broken: a"), max_runs=10, run_with_faults=play_only)
     assert len(runs) == 10
     assert len(shrunk.faults) == 100
 
 
 @pytest.mark.deep
 def test_a_run_keeps_its_faults_when_others_are_left_out() -> None:
-    whole = play(2)
+    whole = simulate_seed(2)
     kept = whole.faults[::3]
     assert 0 < len(kept) < len(whole.faults)
-    fewer = play(2, frozenset(fault.number for fault in kept))
+    fewer = simulate_seed(2, frozenset(fault.number for fault in kept))
     assert set(fewer.faults) <= set(kept)
 
 
@@ -84,7 +84,9 @@ def test_the_command_shows_the_seed_and_the_faults_that_are_enough() -> None:
 
     # The run needs faults that can be left out.
     with mutant.applied():
-        failed = next(each for each in map(play, range(60)) if each.failure and len(each.faults) >= 5)
+        failed = next(
+            each for each in map(simulate_seed, range(60)) if each.failure and len(each.faults) >= 5
+        )
     seed = ["simulate", "--seeds", "1", "--from", str(failed.seed), "--no-history", "--jobs", "1"]
     with mutant.applied():
         done = CliRunner().invoke(main, seed)

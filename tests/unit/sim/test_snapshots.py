@@ -18,7 +18,7 @@ from raftkv.consensus.types import (
     StorageWrite,
     Term,
 )
-from raftkv.sim.checks.reference import ReferenceChecker
+from raftkv.sim.checks.reference import ReferenceModelChecker
 from raftkv.sim.world.durable import ExpectedDiskState
 from raftkv.sim.world.files import SimFileSystem, TornWriteMode
 from raftkv.sim.world.network import SimNetwork
@@ -27,7 +27,7 @@ from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.segment import FileOwner
-from raftkv.storage.snapshot import CorruptSnapshotError, snapshot_name
+from raftkv.storage.snapshot import CorruptSnapshotError, snapshot_file_name
 from raftkv.storage.snapshot_files import SnapshotStore
 from tests.support.state_machine.encoded import encode_delete, encode_put
 
@@ -55,9 +55,9 @@ BATCHES = (
 )
 
 
-def played(batches: int) -> tuple[ReferenceChecker, KvMachine]:
+def played(batches: int) -> tuple[ReferenceModelChecker, KvMachine]:
     """A reference that knows all of ``BATCHES``, and a machine that has applied the first of them."""
-    reference, whole, machine = ReferenceChecker(), KvMachine(), KvMachine()
+    reference, whole, machine = ReferenceModelChecker(), KvMachine(), KvMachine()
     for position, (name, commands) in enumerate(BATCHES):
         data = whole.encode_batch(name, commands)
         reference.check_batch_results(position, 0, data, whole.apply(0, data))
@@ -121,10 +121,10 @@ def test_of_the_newest_two_snapshots_none_may_go() -> None:
     durable = ExpectedDiskState(entries(*[1] * 9))
     for index in (4, 8, 6):
         durable.record_snapshot(meta(index))
-    names = [snapshot_name(meta(index)) for index in (4, 6, 8)]
-    durable.record_remaining_snapshots(set(names[1:]))
+    names = [snapshot_file_name(meta(index)) for index in (4, 6, 8)]
+    durable.record_snapshot_pruning(set(names[1:]))
     with pytest.raises(InvariantViolation, match="of the newest 2"):
-        durable.record_remaining_snapshots(set(names[2:]))
+        durable.record_snapshot_pruning(set(names[2:]))
 
 
 def test_a_start_from_a_snapshot_that_the_log_does_not_reach() -> None:
@@ -138,7 +138,7 @@ def test_a_start_uses_the_newest_sound_snapshot() -> None:
     durable = ExpectedDiskState(entries(*[1] * 9))
     for index in (4, 8):
         durable.record_snapshot(meta(index))
-    names = [snapshot_name(meta(index)) for index in (4, 8)]
+    names = [snapshot_file_name(meta(index)) for index in (4, 8)]
     with pytest.raises(InvariantViolation, match="at 8 was durable"):
         durable.record_successful_startup(names, [], meta(4))
     durable.record_successful_startup(names, names[1:], meta(4))
@@ -160,20 +160,20 @@ def test_when_a_start_must_succeed(
     floor: int, dropped: int, sound: list[int], damaged: list[int], must: bool
 ) -> None:
     durable = ExpectedDiskState(
-        entries(*[1] * 9), log_restart_index=Index(floor), removed_through_index=Index(dropped)
+        entries(*[1] * 9), min_recovery_index=Index(floor), removed_through_index=Index(dropped)
     )
-    names = [snapshot_name(meta(index)) for index in sorted(sound + damaged)]
-    bad = [snapshot_name(meta(index)) for index in damaged]
-    assert durable.is_recoverable(names, bad) is must
-    assert not durable.is_recoverable(names, [*bad, "wal-1.log"])
+    names = [snapshot_file_name(meta(index)) for index in sorted(sound + damaged)]
+    bad = [snapshot_file_name(meta(index)) for index in damaged]
+    assert durable.can_start_without_repair(names, bad) is must
+    assert not durable.can_start_without_repair(names, [*bad, "wal-1.log"])
 
 
 def test_a_start_that_was_interrupted_may_have_given_up_the_older_one() -> None:
     durable = ExpectedDiskState(entries(*[1] * 9), removed_through_index=Index(4))
-    names = [snapshot_name(meta(index)) for index in (4, 8)]
-    assert durable.is_recoverable(names, names[1:])
+    names = [snapshot_file_name(meta(index)) for index in (4, 8)]
+    assert durable.can_start_without_repair(names, names[1:])
     durable.record_interrupted_startup(names, [])
-    assert not durable.is_recoverable(names, names[1:])
+    assert not durable.can_start_without_repair(names, names[1:])
 
 
 # -- its files ---------------------------------------------------------------------------------------------
@@ -194,11 +194,11 @@ def with_a_flipped_bit(seed: int) -> tuple[SimFileSystem, SnapshotStore]:
 
 def test_any_durable_file_is_damaged() -> None:
     hit = {tuple(with_a_flipped_bit(seed)[0].list_corrupt_files()) for seed in range(60)}
-    assert hit == {("wal-1.log",), (snapshot_name(meta(4)),), (snapshot_name(meta(8)),)}
+    assert hit == {("wal-1.log",), (snapshot_file_name(meta(4)),), (snapshot_file_name(meta(8)),)}
 
 
 def test_a_snapshot_is_damaged_until_it_is_set_aside() -> None:
-    newest = snapshot_name(meta(8))
+    newest = snapshot_file_name(meta(8))
     tried = map(with_a_flipped_bit, range(60))
     files, snapshots = next(each for each in tried if each[0].list_corrupt_files() == [newest])
     with pytest.raises(CorruptSnapshotError):

@@ -78,5 +78,5 @@ def test_a_key_that_changed_often_is_known_at_each_revision(
         driven.do(encode_put(b"other", b""))
         expected += [value, value]
     for revision, value in enumerate(expected):
-        item = store.get_at(b"k", revision)
+        item = store.get_at_revision(b"k", revision)
         assert (item and item.value) == value, revision

@@ -63,7 +63,7 @@ def test_delete(condition: Condition, at: int, expected: bool) -> None:
     result = execute(machine, encode_delete(b"k", condition))
     if not expected:
         assert result == ConditionNotMet(at, 2)
-        assert machine.store.mod_revision(b"k") == at
+        assert machine.store.get_mod_revision(b"k") == at
     else:
         assert result == (DeleteResult(1, 3) if at else DeleteResult(0, 2))
         assert machine.store.get(b"k") is None

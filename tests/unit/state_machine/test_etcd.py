@@ -34,7 +34,7 @@ from raftkv.state_machine.commands.results import RejectedResult, RejectionCode
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.state_machine.store import history
-from raftkv.state_machine.store.lease import MAX_CHOSEN_ID
+from raftkv.state_machine.store.lease import MAX_CLIENT_CHOSEN_ID
 from raftkv.state_machine.store.row import pack_row
 from raftkv.state_machine.store.watch import WatchHub
 from tests.support.state_machine.driven import Driven, chunks_of, restored
@@ -103,9 +103,9 @@ def test_any_command_leaves_a_state_that_can_be_restored(seed: int) -> None:
 
 def test_automatic_lease_ids_skip_those_of_etcd() -> None:
     driven = Driven()
-    driven.do(encoded(EtcdGrant(MAX_CHOSEN_ID + 1, 500)))
-    driven.do(encode_grant(500, MAX_CHOSEN_ID))
-    assert driven.do(encode_grant(500)).lease == MAX_CHOSEN_ID + 2
+    driven.do(encoded(EtcdGrant(MAX_CLIENT_CHOSEN_ID + 1, 500)))
+    driven.do(encode_grant(500, MAX_CLIENT_CHOSEN_ID))
+    assert driven.do(encode_grant(500)).lease == MAX_CLIENT_CHOSEN_ID + 2
 
 
 def test_an_import_excludes_writes_of_the_same_batch() -> None:
@@ -144,7 +144,7 @@ def test_the_history_begins_when_an_import_ends(monkeypatch: pytest.MonkeyPatch)
         driven.time_ms += 1000
         driven.do(encoded(part(driven, content)))
     timeline = restored(driven.machine).timeline
-    assert (timeline.start_after_revision, timeline.start_history_ms) == (7, driven.time_ms)
+    assert (timeline.start_after_revision, timeline.history_start_ms) == (7, driven.time_ms)
 
 
 def test_an_imported_history_may_be_longer_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -161,7 +161,7 @@ def test_an_imported_history_may_be_longer_for_a_while(monkeypatch: pytest.Monke
     founded = KvMachine().create_restorer()
     for chunk in convert_for_new_cluster(chunks_of(driven.machine), driven.machine.store.revision + 10):
         founded.feed(chunk)
-    assert not founded.finish().etcd.export_values()
+    assert not founded.finish().etcd.to_snapshot_values()
 
 
 def test_watchers_learn_that_a_revision_came_in_parts() -> None:
@@ -209,7 +209,7 @@ def test_only_accounts_change_during_an_import_and_take_no_revision() -> None:
     driven.do(encoded(part(driven, ImportChanges([change(2, b"a")]))))
     lagging, noted = restored(driven.machine), []
     hub = WatchHub(lagging.store, lambda work: None)
-    hub.subscribe_key(counter, lambda: noted.append(lagging.store.get(user)))
+    hub.set_key_subscription(counter, lambda: noted.append(lagging.store.get(user)))
     for value in (b"1", b"2", b"3"):
         assert driven.do(
             encode_txn([], [encode_put(user, value), encode_increment(counter, 1)], [])

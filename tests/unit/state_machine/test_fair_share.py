@@ -17,7 +17,7 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.state_machine.idempotency import keys as idempotency_keys
 from raftkv.state_machine.idempotency import numbered_keys as idempotency_numbers
-from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key
+from raftkv.state_machine.idempotency.numbered_keys import format_sequenced_key
 from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota
 from tests.support.state_machine.driven import Driven, chunks_of, restored
 from tests.support.state_machine.encoded import (
@@ -38,16 +38,16 @@ COUNT = encode_increment(b"n", 1)
 ROOM = 40
 WAYS: dict[str, Callable[[int], bytes]] = {
     "keys": lambda number: encode_once(f"{number:05}", b"print", COUNT),
-    "clients": lambda number: encode_once(format_numbered_key(f"{number:032x}", 1, 1), b"print", COUNT),
+    "clients": lambda number: encode_once(format_sequenced_key(f"{number:032x}", 1, 1), b"print", COUNT),
     "writes of a client": lambda number: encode_once(
-        format_numbered_key("0" * 32, number, 1), b"print", COUNT
+        format_sequenced_key("0" * 32, number, 1), b"print", COUNT
     ),
     "leases": lambda number: encode_grant(1000),
     "leases of etcd": lambda number: encode(EtcdEnvelope(etcd.EtcdGrant(-number, 1000))),
     "TTLs": lambda number: encode_put(b"%d" % number, b"", ttl_ms=1000),
     "TTLs in batches": lambda number: encode_batch_of([encode_put(b"%d" % number, b"", ttl_ms=1000)]),
     "TTLs with keys": lambda number: encode_once(
-        format_numbered_key("0" * 32, number, number),
+        format_sequenced_key("0" * 32, number, number),
         b"",
         encode_txn([], [encode_put(b"%d" % number, b"", ttl_ms=1000)], []),
     ),
@@ -105,7 +105,7 @@ def test_settled_writes_are_given_back_to_their_user() -> None:
     driven = Driven()
     for seq in range(1, 2 * ROOM):
         assert (
-            do(driven, "ada", encode_once(format_numbered_key("0" * 32, seq, seq), b"print", COUNT)).value
+            do(driven, "ada", encode_once(format_sequenced_key("0" * 32, seq, seq), b"print", COUNT)).value
             == seq
         )
     assert taken(driven, "bob", "writes of a client") == pytest.approx(ROOM / 2, abs=1)
@@ -138,7 +138,7 @@ def test_a_lease_counts_for_its_user_until_it_ends() -> None:
     assert (shares.users(), shares.total_usage) == ([], 0)
 
 
-@pytest.mark.parametrize("key", ["payment", format_numbered_key("0" * 32, 1, 1)])
+@pytest.mark.parametrize("key", ["payment", format_sequenced_key("0" * 32, 1, 1)])
 def test_users_have_keys_of_their_own(key: str) -> None:
     driven = Driven()
     for _ in range(2):
@@ -151,11 +151,11 @@ def test_users_have_keys_of_their_own(key: str) -> None:
 
 def test_a_user_can_not_release_the_writes_of_another() -> None:
     driven = Driven()
-    do(driven, "eve", encode_once(format_numbered_key("0" * 32, 9, 9), b"print", COUNT))
-    assert do(driven, "ada", encode_once(format_numbered_key("0" * 32, 1, 1), b"print", COUNT)).value == 2
+    do(driven, "eve", encode_once(format_sequenced_key("0" * 32, 9, 9), b"print", COUNT))
+    assert do(driven, "ada", encode_once(format_sequenced_key("0" * 32, 1, 1), b"print", COUNT)).value == 2
 
 
-@pytest.mark.parametrize("key", ["payment", format_numbered_key("0" * 32, 1, 1)])
+@pytest.mark.parametrize("key", ["payment", format_sequenced_key("0" * 32, 1, 1)])
 @pytest.mark.parametrize("users", [(NO_USER, "ada"), ("ada", NO_USER)])
 def test_a_retry_is_known_after_credentials_were_turned_on_or_off(key: str, users: tuple[str, str]) -> None:
     driven = Driven()

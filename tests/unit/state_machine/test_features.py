@@ -22,7 +22,7 @@ from raftkv.state_machine.commands.commands import (
     encode,
 )
 from raftkv.state_machine.commands.etcd import EtcdPut, EtcdTxn
-from raftkv.state_machine.commands.features import COMMAND_LEVELS, ORIGINAL_NAMES
+from raftkv.state_machine.commands.features import COMMAND_LEVELS, STABLE_NAMES_BY_CLASS
 from raftkv.state_machine.commands.operations import Increment, Put, Txn
 from raftkv.state_machine.commands.steps import FenceGroup
 from tests.support.state_machine.driven import Driven
@@ -53,10 +53,10 @@ def test_a_new_command_is_refused_until_its_level_is_reached(command: Command) -
     driven = Driven()
     with next_release(Increment, EtcdPut, FenceGroup):
         with pytest.raises(UpgradeUnfinished, match=f"needs feature level {NEXT_LEVEL}") as raised:
-            driven.machine.check_supported(encode(command))
+            driven.machine.check_command_supported(encode(command))
         assert raised.value.outcome == Outcome.NOT_APPLIED
         driven.do(encode_level(NEXT_LEVEL))
-        driven.machine.check_supported(encode(command))
+        driven.machine.check_command_supported(encode(command))
 
 
 @pytest.mark.parametrize(
@@ -65,13 +65,13 @@ def test_a_new_command_is_refused_until_its_level_is_reached(command: Command) -
 def test_other_commands_pass_during_an_upgrade(command: bytes) -> None:
     machine = Driven().machine
     with next_release(Increment):
-        machine.check_supported(command)
+        machine.check_command_supported(command)
 
 
 def test_nothing_is_decoded_at_the_newest_level() -> None:
     machine = Driven().machine
     with patch("raftkv.state_machine.engine.machine.decode", side_effect=AssertionError):
-        machine.check_supported(encode(OLD))
+        machine.check_command_supported(encode(OLD))
 
 
 @pytest.mark.parametrize("levels", [{}, {"Forgotten": NEXT_LEVEL}], ids=["not listed", "level not raised"])
@@ -90,7 +90,8 @@ def subclasses(kind: type[CommandStruct]) -> Iterator[type[CommandStruct]]:
 def test_a_released_level_gains_no_command_and_no_field(level: int) -> None:
     kinds = [each for each in subclasses(CommandStruct) if COMMAND_LEVELS.get(each.__name__) == level]
     shapes = sorted(
-        f"{ORIGINAL_NAMES.get(each.__name__, each.__name__)}/{len(each.__struct_fields__)}" for each in kinds
+        f"{STABLE_NAMES_BY_CLASS.get(each.__name__, each.__name__)}/{len(each.__struct_fields__)}"
+        for each in kinds
     )
     assert f"{crc32(' '.join(shapes).encode()):08x}" == RELEASED_LEVELS[level], (
         f"The commands of level {level} differ from those that were released. Give a new command a higher "

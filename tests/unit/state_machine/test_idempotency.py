@@ -19,7 +19,7 @@ from raftkv.state_machine.commands.results import (
 )
 from raftkv.state_machine.idempotency import keys as idempotency_keys
 from raftkv.state_machine.idempotency import numbered_keys as idempotency_numbers
-from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key, parse_numbered_key
+from raftkv.state_machine.idempotency.numbered_keys import format_sequenced_key, parse_sequenced_key
 from raftkv.state_machine.store.row import Item
 from tests.support.scale import examples
 from tests.support.state_machine.driven import Driven, chunks_of, restored
@@ -84,22 +84,22 @@ def test_a_large_result_is_kept_as_done() -> None:
 
 def test_a_clients_keys_are_released_by_its_next_write() -> None:
     driven = Driven()
-    first = once(driven, format_numbered_key(ONE, 1, 1))
-    assert once(driven, format_numbered_key(ONE, 1, 1)) == first
-    assert reason_of(once(driven, format_numbered_key(ONE, 2, 1))) is None  # both are on their way
-    assert once(driven, format_numbered_key(ONE, 1, 1)) == first
+    first = once(driven, format_sequenced_key(ONE, 1, 1))
+    assert once(driven, format_sequenced_key(ONE, 1, 1)) == first
+    assert reason_of(once(driven, format_sequenced_key(ONE, 2, 1))) is None  # both are on their way
+    assert once(driven, format_sequenced_key(ONE, 1, 1)) == first
     driven.machine = restored(driven.machine)
-    assert reason_of(once(driven, format_numbered_key(ONE, 3, 3))) is None
-    assert [len(row.results) for row in driven.machine.numbered_keys.export_sessions()] == [1]
+    assert reason_of(once(driven, format_sequenced_key(ONE, 3, 3))) is None
+    assert [len(row.results) for row in driven.machine.client_sessions.export_sessions()] == [1]
     for late in (1, 2):  # a copy that was held up, or a write that the client has given up
-        assert reason_of(once(driven, format_numbered_key(ONE, late, 1))) is RejectionCode.KEY_RELEASED
+        assert reason_of(once(driven, format_sequenced_key(ONE, late, 1))) is RejectionCode.KEY_RELEASED
     assert counted(driven) == 3
 
 
 def test_a_write_that_was_given_up_before_it_arrived_is_never_applied() -> None:
     driven = Driven()
-    once(driven, format_numbered_key(ONE, 6, 6))
-    assert reason_of(once(driven, format_numbered_key(ONE, 5, 5))) is RejectionCode.KEY_RELEASED
+    once(driven, format_sequenced_key(ONE, 6, 6))
+    assert reason_of(once(driven, format_sequenced_key(ONE, 5, 5))) is RejectionCode.KEY_RELEASED
     assert counted(driven) == 1
 
 
@@ -110,19 +110,19 @@ def test_clients_and_users_have_room_of_their_own(monkeypatch: pytest.MonkeyPatc
     assert reason_of(once(driven, "a user's")) is None
     assert reason_of(once(driven, "another user's")) is RejectionCode.TOO_MANY_KEYS
     for number in range(1, 1_000):  # however many one client writes
-        assert reason_of(once(driven, format_numbered_key(ONE, number, number))) is None
-    assert reason_of(once(driven, format_numbered_key(OTHER, 1, 1))) is RejectionCode.TOO_MANY_CLIENTS
+        assert reason_of(once(driven, format_sequenced_key(ONE, number, number))) is None
+    assert reason_of(once(driven, format_sequenced_key(OTHER, 1, 1))) is RejectionCode.TOO_MANY_CLIENTS
     driven.time_ms = idempotency_numbers.RETENTION_MS  # it died without a word
-    assert reason_of(once(driven, format_numbered_key(OTHER, 1, 1))) is None
+    assert reason_of(once(driven, format_sequenced_key(OTHER, 1, 1))) is None
 
 
 def test_results_that_a_client_may_still_ask_for_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency_numbers, "MAX_BYTES", 2_000)
     driven = Driven()
-    results = [reason_of(once(driven, format_numbered_key(ONE, number, 1))) for number in range(1, 50)]
+    results = [reason_of(once(driven, format_sequenced_key(ONE, number, 1))) for number in range(1, 50)]
     assert results[0] is None
     assert results[-1] is RejectionCode.TOO_MANY_CLIENTS
-    assert reason_of(once(driven, format_numbered_key(ONE, 50, 50))) is None, "it has released them"
+    assert reason_of(once(driven, format_sequenced_key(ONE, 50, 50))) is None, "it has released them"
 
 
 @pytest.mark.parametrize(
@@ -140,7 +140,7 @@ def test_results_that_a_client_may_still_ask_for_are_bounded(monkeypatch: pytest
     ],
 )
 def test_what_only_looks_like_a_clients_key_is_a_users(key: str) -> None:
-    assert parse_numbered_key(key) is None
+    assert parse_sequenced_key(key) is None
     driven = Driven()
     once(driven, key)
     once(driven, key)
@@ -152,7 +152,7 @@ def test_a_result_is_stored_in_full_if_it_fits() -> None:
     for size_bytes in range(results.MAX_STORED_RESULT_BYTES - 30, results.MAX_STORED_RESULT_BYTES + 2):
         result = GetResult(Item(bytes(size_bytes), 1, 1, 1, None), 1)
         fits = len(results.pack_result(result)) <= results.MAX_STORED_RESULT_BYTES
-        assert results.unpack_result(results.pack_for_retry(result, 1)) == (
+        assert results.unpack_result(results.pack_for_idempotency_cache(result, 1)) == (
             result if fits else EmptyResult(1)
         )
 
@@ -164,12 +164,12 @@ def test_a_large_result_is_not_packed_in_vain(
     found = RangeResult(((b"k", Item(bytes(size_bytes), 1, 1, 1, None)),) * rows, False, 1)
     packed: list[Any] = []
     monkeypatch.setattr(results, "pack_result", packed.append)
-    results.pack_for_retry(TxnResult(True, (found,), 1), 1)
+    results.pack_for_idempotency_cache(TxnResult(True, (found,), 1), 1)
     assert packed == [TxnResult(True, None, 1)]
 
 
 def numbered_write(user: str, client: str, seq: int, behind: int, command: bytes) -> bytes:
-    encoded = encode_once(format_numbered_key(client, seq, max(1, seq - behind)), command[-4:], command)
+    encoded = encode_once(format_sequenced_key(client, seq, max(1, seq - behind)), command[-4:], command)
     return encode_as_user(user, encoded) if user else encoded
 
 
@@ -193,12 +193,12 @@ def test_writes_in_one_entry_fare_as_they_do_one_by_one(commands: list[bytes], i
         found = together.do_all(commands)
         with pytest.MonkeyPatch.context() as other_patch:
             other_patch.setattr(
-                "raftkv.state_machine.engine.machine.execute_new_numbered_writes", lambda *_: []
+                "raftkv.state_machine.engine.machine.bulk_execute_sequenced_writes", lambda *_: []
             )
             assert found == [apart.do(each) for each in commands]
     one, other = together.machine, apart.machine
-    assert one.numbered_keys.export_sessions() == other.numbered_keys.export_sessions()
-    assert one.numbered_keys._bytes_by_user.total_usage == other.numbered_keys._bytes_by_user.total_usage
+    assert one.client_sessions.export_sessions() == other.client_sessions.export_sessions()
+    assert one.client_sessions._bytes_by_user.total_usage == other.client_sessions._bytes_by_user.total_usage
     assert list(one.store.changes_since(0)) == list(other.store.changes_since(0))
 
 
@@ -214,4 +214,4 @@ def test_a_write_that_a_later_one_of_its_entry_gives_up_is_released() -> None:
     numbers = [(1, 0), (2, 1), (4, 0), (3, 2)]
     found = driven.do_all([numbered_write("", ONE, seq, behind, put) for seq, behind in numbers])
     assert list(map(reason_of, found)) == [None, None, None, RejectionCode.KEY_RELEASED]
-    assert [list(dict(row.results)) for row in driven.machine.numbered_keys.export_sessions()] == [[4]]
+    assert [list(dict(row.results)) for row in driven.machine.client_sessions.export_sessions()] == [[4]]

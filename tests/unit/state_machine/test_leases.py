@@ -10,7 +10,7 @@ from raftkv.state_machine.store.lease import (
     MIN_ID,
     NO_SHARD,
     PAUSE_OFFSET_MS,
-    PAUSED_WITHOUT_SHARD_MS,
+    PAUSED_UNSHARDED_EXPIRY_MS,
     Lease,
     LeaseTable,
 )
@@ -31,13 +31,13 @@ def _restarted(rows: dict[int, Lease]) -> LeaseTable:
 
 def _held(lease: int, ttl_ms: int) -> Lease:
     """With its whole TTL."""
-    expires_ms = PAUSED_WITHOUT_SHARD_MS if SHARD_OF[lease] == NO_SHARD else PAUSE_OFFSET_MS + ttl_ms
+    expires_ms = PAUSED_UNSHARDED_EXPIRY_MS if SHARD_OF[lease] == NO_SHARD else PAUSE_OFFSET_MS + ttl_ms
     return Lease(ttl_ms, expires_ms, lease in OWN)
 
 
 def _later(row: Lease, by_ms: int) -> Lease:
     expires_ms = (
-        PAUSE_OFFSET_MS + row.ttl_ms if row.expires_at_ms == PAUSED_WITHOUT_SHARD_MS else row.expires_at_ms
+        PAUSE_OFFSET_MS + row.ttl_ms if row.expires_at_ms == PAUSED_UNSHARDED_EXPIRY_MS else row.expires_at_ms
     )
     return row._replace(expires_at_ms=expires_ms + by_ms)
 

@@ -24,7 +24,7 @@ from raftkv.state_machine.commands.results import (
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store import history
 from raftkv.state_machine.store.history import CompactedError
-from raftkv.state_machine.store.lease import MAX_CHOSEN_ID, MAX_ID
+from raftkv.state_machine.store.lease import MAX_CLIENT_CHOSEN_ID, MAX_ID
 from raftkv.state_machine.store.range_reader import RangeReader
 from raftkv.state_machine.store.row import unpack_item
 from tests.support.scale import scaled
@@ -136,7 +136,7 @@ def compare(machine: KvMachine, model: Model, random: Random) -> None:
     backwards = part.read_page(100, reverse=True).items
     assert [key for key, _ in backwards] == sorted((k for k in past if b"a" <= k < b"b"), reverse=True)
     for key in KEYS:
-        item = store.get_at(key, after)
+        item = store.get_at_revision(key, after)
         assert (item and _row(item)) == model.past[after].get(key)
 
 
@@ -217,10 +217,10 @@ def test_a_lease_never_gets_the_id_of_another() -> None:
 
 def test_a_lease_that_somebody_names_leaves_names_for_all_to_come() -> None:
     driven = Driven()
-    assert isinstance(driven.do(encode_grant(500, MAX_CHOSEN_ID + 1)), MalformedResult)
-    assert driven.do(encode_grant(500, MAX_CHOSEN_ID)).lease == MAX_CHOSEN_ID
-    assert driven.do(encode_grant(500)).lease == MAX_CHOSEN_ID + 1
-    assert MAX_ID - MAX_CHOSEN_ID > 1 << 51
+    assert isinstance(driven.do(encode_grant(500, MAX_CLIENT_CHOSEN_ID + 1)), MalformedResult)
+    assert driven.do(encode_grant(500, MAX_CLIENT_CHOSEN_ID)).lease == MAX_CLIENT_CHOSEN_ID
+    assert driven.do(encode_grant(500)).lease == MAX_CLIENT_CHOSEN_ID + 1
+    assert MAX_ID - MAX_CLIENT_CHOSEN_ID > 1 << 51
 
 
 def test_once_is_once() -> None:
@@ -255,9 +255,9 @@ def test_what_is_compacted_is_refused() -> None:
         driven.do(encode_put(b"k", b"%d" % number))
     assert driven.do(encode_compact(3)) == CompactResult(3, 5)
     store = driven.machine.store
-    item = store.get_at(b"k", 3)
+    item = store.get_at_revision(b"k", 3)
     assert item is not None
     assert item.value == b"2"
     with pytest.raises(CompactedError, match="before 3"):
-        store.get_at(b"k", 2)
+        store.get_at_revision(b"k", 2)
     assert driven.do(encode_compact(9)).reason is RejectionCode.FUTURE_REVISION

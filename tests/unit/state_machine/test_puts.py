@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import BatchId
-from raftkv.state_machine.commands.cost import SHORT_COMMAND_STEPS
+from raftkv.state_machine.commands.cost import SHORT_COMMAND_COST
 from raftkv.state_machine.commands.operations import Condition, ConditionKind
 from raftkv.state_machine.commands.results import (
     BatchResult,
@@ -20,7 +20,7 @@ from raftkv.state_machine.commands.results import (
     RejectedResult,
 )
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key
+from raftkv.state_machine.idempotency.numbered_keys import format_sequenced_key
 from raftkv.state_machine.store import history
 from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.scale import scaled
@@ -90,7 +90,7 @@ def test_together_or_one_by_one(seed: int, monkeypatch: pytest.MonkeyPatch) -> N
 
 def put_of(key: bytes, seq: int, *, is_numbered: bool = True) -> bytes:
     put = encode_put(key, b"v")
-    return encode_once(format_numbered_key(CLIENT, seq, 1), b"print", put) if is_numbered else put
+    return encode_once(format_sequenced_key(CLIENT, seq, 1), b"print", put) if is_numbered else put
 
 
 @pytest.mark.parametrize("is_numbered", [False, True])
@@ -111,7 +111,7 @@ def test_a_run_ends_where_the_user_changes(is_numbered: bool, monkeypatch: pytes
 def test_a_run_ends_where_the_client_changes() -> None:
     driven = Driven()
     driven.do(put_of(b"a", 1))
-    of_another = encode_once(format_numbered_key("d" * 32, 3, 1), b"print", encode_put(b"b", b"v"))
+    of_another = encode_once(format_sequenced_key("d" * 32, 3, 1), b"print", encode_put(b"b", b"v"))
     results = driven.do_all([put_of(b"a", 2), of_another])
     assert driven.do(of_another) == results[1]
 
@@ -129,7 +129,7 @@ def test_a_run_ends_before_a_key_whose_shard_is_frozen(is_numbered: bool) -> Non
 
 def test_after_a_costly_command_only_writes_without_an_idempotency_key_go_on() -> None:
     driven = Driven()
-    driven.machine.work_limit = SHORT_COMMAND_STEPS
+    driven.machine.work_limit = SHORT_COMMAND_COST
     driven.do(put_of(b"a", 1))
     costly = encode_txn([], [encode_put(b"large", bytes(1 << 20))], [])
     conditional = encode_as_user("ada", encode_put(b"a", b"w", None, Condition(ConditionKind.EXISTS)))

@@ -72,11 +72,11 @@ def test_pages_and_counts(
             *((key, item.value) for key, item in listing.items),
             *((each, None) for each in listing.folders),
         ]
-        assert 0 < len(page) <= limit or listing.next_bound is None or listing.hit_skip_limit
+        assert 0 < len(page) <= limit or listing.resume_key is None or listing.is_interrupted
         seen += sorted(page, key=lambda pair: pair[0], reverse=reverse)
-        if listing.next_bound is None:
+        if listing.resume_key is None:
             break
-        start, end = (start, listing.next_bound) if reverse else (listing.next_bound, end)
+        start, end = (start, listing.resume_key) if reverse else (listing.resume_key, end)
     assert seen == sorted(expected(there, prefix, delimiter), key=lambda pair: pair[0], reverse=reverse)
 
 

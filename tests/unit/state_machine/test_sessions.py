@@ -7,7 +7,7 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.state_machine.commands.commands import AppliedBatches, BatchId
+from raftkv.state_machine.commands.commands import BatchDeduplicator, BatchId
 
 BATCHES = st.builds(
     BatchId,
@@ -42,7 +42,7 @@ class Known:
 
 @given(st.lists(BATCHES, max_size=40))
 def test_against_the_naive_model(batches: list[BatchId]) -> None:
-    sessions, known = AppliedBatches(), Known()
+    sessions, known = BatchDeduplicator(), Known()
     names: dict[tuple[str, int, int], BatchId] = {}  # one name, one batch: its low never changes
     for given_batch in batches:
         name = (given_batch.node, given_batch.incarnation, given_batch.seq)
@@ -66,7 +66,7 @@ class Node:
 
 @given(rng=st.randoms(use_true_random=False), given_up=st.booleans())
 def test_any_order_with_repeats_applies_each_batch_once(rng: random.Random, given_up: bool) -> None:
-    sessions, node = AppliedBatches(), Node(rng)
+    sessions, node = BatchDeduplicator(), Node(rng)
     in_flight: list[BatchId] = []  # copies, as leaders may hold them
     applied: list[int] = []
     abandoned: set[int] = set()
@@ -94,7 +94,7 @@ def test_any_order_with_repeats_applies_each_batch_once(rng: random.Random, give
 @given(st.randoms(use_true_random=False))
 def test_memory_is_bounded_by_what_is_above_the_low_mark(rng: random.Random) -> None:
     """One row a node; in a row, nothing below the newest low mark."""
-    sessions, node = AppliedBatches(), Node(rng)
+    sessions, node = BatchDeduplicator(), Node(rng)
     for _ in range(300):
         if len(node.open) < 4:
             node.encode_batch()
@@ -108,7 +108,7 @@ def test_memory_is_bounded_by_what_is_above_the_low_mark(rng: random.Random) -> 
 
 
 def test_batches_settled_in_order_leave_one_number_behind() -> None:
-    sessions = AppliedBatches()
+    sessions = BatchDeduplicator()
     for incarnation in (1, 2):
         for seq in range(1, 1001):
             assert sessions.record_if_new(BatchId("n1", incarnation, seq, seq))
@@ -117,7 +117,7 @@ def test_batches_settled_in_order_leave_one_number_behind() -> None:
 
 
 def test_a_new_life_ends_the_old_one() -> None:
-    sessions = AppliedBatches()
+    sessions = BatchDeduplicator()
     assert sessions.record_if_new(BatchId("n1", 1, 1, 1))
     assert sessions.record_if_new(BatchId("n1", 3, 1, 1))
     assert not sessions.record_if_new(BatchId("n1", 1, 2, 1))
@@ -127,7 +127,7 @@ def test_a_new_life_ends_the_old_one() -> None:
 
 
 def test_a_batch_given_up_before_it_came_is_dropped() -> None:
-    sessions = AppliedBatches()
+    sessions = BatchDeduplicator()
     assert sessions.record_if_new(BatchId("n1", 1, 5, 4))
     assert not sessions.record_if_new(BatchId("n1", 1, 3, 1))
     assert sessions.record_if_new(BatchId("n1", 1, 4, 3))

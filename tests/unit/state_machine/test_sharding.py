@@ -17,12 +17,12 @@ from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.steps import ShardingStep
 from raftkv.state_machine.engine.sharding import owners
 from raftkv.state_machine.engine.sharding.owners import (
-    SendStepAction,
-    ShardOwner,
-    next_action,
-    plan_shard_confirmation,
+    SendMoveStep,
+    ShardOwnership,
+    plan_next_move_action,
+    plan_shard_for_joining_group,
 )
-from raftkv.state_machine.engine.shards import LocalShardState, ShardStage, apply_move_step
+from raftkv.state_machine.engine.shards import LocalShardState, ShardStage, compute_next_shard_state
 
 MAX_WRITES = 2
 NAMES = "abc"
@@ -49,7 +49,7 @@ class World(NamedTuple):
     """One shard. ``groups``: what each has of it, and how many writes that includes."""
 
     groups: tuple[tuple[LocalShardState, int], ...]
-    owner: ShardOwner
+    owner: ShardOwnership
     acknowledged: int = 0
     sent: frozenset[Message] = frozenset()
     backup: Backup | None = None  # one in each run
@@ -80,7 +80,7 @@ def begin(groups: int) -> World:
         (LocalShardState(ShardStage.SERVING, 1, may_have_keys=True), 0),
         *[(LocalShardState(), 0)] * (groups - 1),
     ]
-    return World(tuple(held), ShardOwner("a"))
+    return World(tuple(held), ShardOwnership("a"))
 
 
 def following(world: World, moves: int, advance: Advance) -> Iterator[tuple[str, World]]:
@@ -91,13 +91,13 @@ def following(world: World, moves: int, advance: Advance) -> Iterator[tuple[str,
             written = world.with_group(name, held, writes + 1)
             yield f"write in {name}", written._replace(acknowledged=world.acknowledged + 1)
         if not owner.target_group and not owner.former_group and name != owner.group and owner.epoch <= moves:
-            yield f"move to {name}", world._replace(owner=ShardOwner(owner.group, owner.epoch + 1, name))
+            yield f"move to {name}", world._replace(owner=ShardOwnership(owner.group, owner.epoch + 1, name))
     if owner.target_group and not owner.is_aborting:
         yield "give up", world._replace(owner=owner._replace(is_aborting=True))
-    action = next_action(owner, world.held)
-    if isinstance(action, ShardOwner):
+    action = plan_next_move_action(owner, world.held)
+    if isinstance(action, ShardOwnership):
         yield f"{action}", world._replace(owner=action)
-    elif isinstance(action, SendStepAction):
+    elif isinstance(action, SendMoveStep):
         copied = world.writes(owner.group) if action.step_type is steps.ActivateShard else 0
         sent = Message(action.group, action.step_type, owner.epoch, copied)
         yield f"send {sent}", world._replace(sent=world.sent | {sent})
@@ -123,7 +123,7 @@ def after_backups(world: World) -> Iterator[tuple[str, World]]:
             restored._replace(backup=backup._replace(is_restored=True), was_restored=True),
         )
     elif is_restored:
-        stage, owner = plan_shard_confirmation(world.owner, name, held)
+        stage, owner = plan_shard_for_joining_group(world.owner, name, held)
         if owner != world.owner:
             yield f"{owner}", world._replace(owner=owner)
         else:
@@ -173,7 +173,7 @@ class Found(NamedTuple):
     stuck: int  # states from which the shard can't be served again
 
 
-def search(groups: int, moves: int, advance: Advance = apply_move_step, restored: str = "") -> Found:
+def search(groups: int, moves: int, advance: Advance = compute_next_shard_state, restored: str = "") -> Found:
     """``restored``: a group that may be restored from a backup, once."""
     first = begin(groups)
     if restored:
@@ -227,7 +227,7 @@ def test_a_restored_group_must_be_confirmed(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_epochs_are_needed() -> None:
     def careless(held: LocalShardState, step: ShardingStep, epoch: int) -> LocalShardState | None:
-        return apply_move_step(held, step, held.epoch if step is steps.ActivateShard else epoch)
+        return compute_next_shard_state(held, step, held.epoch if step is steps.ActivateShard else epoch)
 
     assert search(2, 3, careless).fault
 
@@ -236,12 +236,12 @@ def test_a_refusal_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The source must not continue because someone gave up the move: the target may be activated later."""
 
     def careless(
-        owner: ShardOwner, held: Callable[[str], LocalShardState]
-    ) -> SendStepAction | ShardOwner | None:
+        owner: ShardOwnership, held: Callable[[str], LocalShardState]
+    ) -> SendMoveStep | ShardOwnership | None:
         here = held(owner.group)
         if owner.is_aborting and here.stage is ShardStage.FROZEN:
-            return SendStepAction(owner.group, steps.UnfreezeShard)
-        return owners.next_action(owner, held)
+            return SendMoveStep(owner.group, steps.UnfreezeShard)
+        return owners.plan_next_move_action(owner, held)
 
-    monkeypatch.setattr(f"{__name__}.next_action", careless)
+    monkeypatch.setattr(f"{__name__}.plan_next_move_action", careless)
     assert search(2, 2).fault == "two groups serve"

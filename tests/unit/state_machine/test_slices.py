@@ -117,7 +117,7 @@ def visible(machine: KvMachine) -> Any:
         ),
         list(store.iter_rows(b"", None)),
         list(store.changes_since(0)),
-        [store.get_at(b"k%06d" % number, 2) for number in range(9)],
+        [store.get_at_revision(b"k%06d" % number, 2) for number in range(9)],
         {
             lease: store.list_leased_keys(lease)
             for lease, row in machine.leases.iter_snapshot()

@@ -55,7 +55,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
     def get(self, key: bytes) -> None:
         known = self.known.get(key)
         assert self.store.get(key) == (known.item if known else None)
-        assert self.store.mod_revision(key) == (known.mod_revision if known else 0)
+        assert self.store.get_mod_revision(key) == (known.mod_revision if known else 0)
 
     @rule(start=KEYS, end=st.none() | KEYS, limit=st.integers(1, 6), reverse=st.booleans())
     def page(self, start: bytes, end: bytes | None, limit: int, reverse: bool) -> None:

@@ -34,10 +34,12 @@ class Clocks:
         return self.timeline.last_entry_history_ms
 
     def age(self, age_ms: int) -> tuple[int, int]:
-        return self.timeline.resolve_wall_time(self.wall_ms - age_ms, self.wall_ms, self.true_ms, is_age=True)
+        return self.timeline.resolve_wall_time(
+            self.wall_ms - age_ms, self.wall_ms, self.true_ms, is_relative=True
+        )
 
     def time(self, wall_ms: int) -> tuple[int, int]:
-        return self.timeline.resolve_wall_time(wall_ms, self.wall_ms, self.true_ms, is_age=False)
+        return self.timeline.resolve_wall_time(wall_ms, self.wall_ms, self.true_ms, is_relative=False)
 
 
 def test_a_late_batch_is_no_setback() -> None:

@@ -206,9 +206,9 @@ class Counted(WatchHub):
 
     touched = 0
 
-    def _notify_group(self, group: dict[Watcher, None], first: int, last: int) -> None:
+    def _wake_group(self, group: dict[Watcher, None], first: int, last: int) -> None:
         self.touched += len(group)
-        super()._notify_group(group, first, last)
+        super()._wake_group(group, first, last)
 
 
 def test_a_write_costs_nothing_for_others() -> None:
@@ -300,6 +300,6 @@ def test_a_large_revision_is_gathered_in_steps_and_returned_whole() -> None:
     assert pulls(other) == [[], []], "the first one has found out where the keys are"
     interrupted.pull()
     store.history.compact(store.revision)
-    assert not interrupted.is_behind_in_memory_history
+    assert not interrupted.are_next_changes_compacted
     assert pulls(interrupted)[-1] == keys
     assert hub.cached_searcher is None

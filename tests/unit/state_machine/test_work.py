@@ -10,7 +10,7 @@ from raftkv.state_machine.commands.cost import (
     DELETE_PAGE_KEYS,
     OPERATION_COST,
     RANGE_COST,
-    SHORT_COMMAND_STEPS,
+    SHORT_COMMAND_COST,
     max_keys_per_lease,
 )
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget
@@ -55,7 +55,7 @@ class Costed(Driven):
 
     def __init__(self) -> None:
         super().__init__()
-        self.machine.work_limit = SHORT_COMMAND_STEPS
+        self.machine.work_limit = SHORT_COMMAND_COST
 
     def do(self, command: bytes) -> object:
         self.seq += 1
@@ -63,10 +63,10 @@ class Costed(Driven):
         applied = self.machine.apply(self.time_ms, data)
         assert applied is not None
         assert applied.results is not None
-        self.work = applied.total_steps
+        self.work = applied.total_cost_steps
         return applied.results[0]
 
-    def is_too_costly(self, command: bytes, limit: int = SHORT_COMMAND_STEPS) -> bool:
+    def is_too_costly(self, command: bytes, limit: int = SHORT_COMMAND_COST) -> bool:
         """Then nothing has changed, and no more than the budget was spent."""
         before = self.machine.store.revision, self.machine.checksum, len(self.machine.store)
         result = self.do(command)
@@ -144,7 +144,7 @@ def test_in_a_batch_only_what_costs_too_much_is_rejected(large: Costed) -> None:
     assert result.results is not None
     rejected = [at for at, each in enumerate(result.results) if isinstance(each, RejectedResult)]
     assert rejected == [1]
-    assert large.work <= SHORT_COMMAND_STEPS
+    assert large.work <= SHORT_COMMAND_COST
 
 
 def test_a_large_range_is_deleted_in_pages() -> None:
@@ -154,7 +154,7 @@ def test_a_large_range_is_deleted_in_pages() -> None:
     while not pages or pages[-1].more:
         page = driven.do(encode_delete_range(b"k", b"l", DELETE_PAGE_KEYS))
         assert isinstance(page, DeleteResult)
-        assert driven.work <= SHORT_COMMAND_STEPS
+        assert driven.work <= SHORT_COMMAND_COST
         pages.append(page)
     assert sum(page.deleted for page in pages) == KEYS
     assert len(pages) == -(-KEYS // DELETE_PAGE_KEYS)
@@ -195,7 +195,7 @@ def test_a_lease_has_no_more_keys_than_can_go_at_once() -> None:
     driven = Costed()
     granted = driven.do(encode_grant(1_000, 7))
     assert isinstance(granted, LeaseResult)
-    for start in range(0, max_keys_per_lease(SHORT_COMMAND_STEPS), 250):
+    for start in range(0, max_keys_per_lease(SHORT_COMMAND_COST), 250):
         puts = [encode_put(b"k%06d" % number, b"", lease=7) for number in range(start, start + 250)]
         assert isinstance(driven.do(encode_txn([], puts, [])), TxnResult)
     assert isinstance(driven.do(encode_put(b"k000000", b"again", lease=7)), PutResult)
@@ -204,7 +204,7 @@ def test_a_lease_has_no_more_keys_than_can_go_at_once() -> None:
     driven.time_ms = 1_000
     driven.do(encode_tick())
     assert len(driven.machine.store) == 1
-    assert driven.work <= SHORT_COMMAND_STEPS
+    assert driven.work <= SHORT_COMMAND_COST
 
 
 @pytest.mark.parametrize("time_ms", [0, 1_000], ids=["revocation", "expiry"])
@@ -212,7 +212,7 @@ def test_the_end_of_a_lease_takes_one_revision_whatever_the_budget(time_ms: int)
     driven = Driven()
     driven.do(encode_grant(1_000, 7))
     driven.do(encode_txn([], [encode_put(b"%d" % number, b"", lease=7) for number in range(5_000)], []))
-    driven.time_ms, driven.machine.work_limit, store = time_ms, SHORT_COMMAND_STEPS, driven.machine.store
+    driven.time_ms, driven.machine.work_limit, store = time_ms, SHORT_COMMAND_COST, driven.machine.store
     assert (store.revision, len(store)) == (1, 5_000)
     driven.do(encode_revoke(7))
     assert (store.revision, len(store), driven.machine.leases.get(7)) == (2, 0, None)
@@ -229,7 +229,7 @@ def test_many_leases_that_end_at_once_take_several_entries() -> None:
     while left[-1]:
         assert driven.machine.next_expiry_ms <= driven.time_ms, "somebody must go on"
         driven.do(encode_tick())
-        assert driven.work <= SHORT_COMMAND_STEPS
+        assert driven.work <= SHORT_COMMAND_COST
         left.append(len(driven.machine.leases))
         assert left[-1] == len(driven.machine.store) < left[-2]
         if len(left) == 2:  # what has not ended yet can be renewed
@@ -246,7 +246,7 @@ def apply_all(machine: KvMachine, commands: list[bytes], seq: int) -> list[objec
     applied = machine.apply(0, machine.encode_batch(BatchId("n2", 1, seq, seq), commands))
     assert applied is not None
     assert applied.results is not None
-    assert applied.total_steps < 2 * SHORT_COMMAND_STEPS
+    assert applied.total_cost_steps < 2 * SHORT_COMMAND_COST
     return list(applied.results)
 
 
@@ -269,7 +269,7 @@ def test_the_limit_comes_with_the_batch(large: Costed) -> None:
     data = [large.machine.encode_batch(BatchId("n3", 1, 1, 1), [ten])]
     large.machine.work_limit = 20
     data.append(large.machine.encode_batch(BatchId("n3", 1, 2, 2), [ten]))
-    large.machine.work_limit = SHORT_COMMAND_STEPS
+    large.machine.work_limit = SHORT_COMMAND_COST
     results = [applied.results for each in data if (applied := large.machine.apply(0, each))]
     assert [type(each[0]) for each in results if each] == [TxnResult, RejectedResult]
 
@@ -322,10 +322,10 @@ def test_a_compaction_gives_memory_back_in_small_steps() -> None:
     driven.do(encode_put(b"k000000", b"again"))
     before = store.revision - 1
     driven.do(encode_compact(before))
-    assert store.get_at(b"k000000", before) is None
-    assert store.get_at(b"k000001", before) is None
+    assert store.get_at_revision(b"k000000", before) is None
+    assert store.get_at_revision(b"k000001", before) is None
     while left := sum(map(len, history._blocks_to_free)):
         driven.do(encode_tick())
         assert 0 < left - sum(map(len, history._blocks_to_free)) <= 8_192 < KEYS
     assert not history._last_deletions
-    assert store.get_at(b"k000000", before) is None
+    assert store.get_at_revision(b"k000000", before) is None

@@ -24,7 +24,7 @@ from raftkv.storage.bootstrap import (
     write_seed_data,
 )
 from raftkv.storage.identity import IDENTITY_NAME, NodeIdentity, read_identity
-from raftkv.storage.snapshot import snapshot_name
+from raftkv.storage.snapshot import snapshot_file_name
 from raftkv.storage.startup import OpenedStorage, open_storage
 from tests.support.state_machine.dump import seen
 from tests.support.storage.bootstrap import META, machine
@@ -227,7 +227,7 @@ def test_only_an_empty_directory_is_taken() -> None:
 def test_a_leftover_that_cannot_be_removed_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     files = new_files()
     identity = restored(files)
-    first, second = (DIRECTORY / snapshot_name(replace(META, index=Index(index))) for index in (2, 1))
+    first, second = (DIRECTORY / snapshot_file_name(replace(META, index=Index(index))) for index in (2, 1))
     for path in (first, second):
         files.create(path).close()
 

@@ -32,8 +32,8 @@ from raftkv.storage.record import (
     encode_record,
     find_commit_records,
 )
-from raftkv.storage.recovery import WalRecoveryState, recover
-from raftkv.storage.scan import SegmentScan
+from raftkv.storage.recovery import WalRecoveryState, recover_wal
+from raftkv.storage.scan import SegmentScanner
 from raftkv.storage.segment import FILE_HEADER_BYTES, FileOwner, decode_segment_header, encode_segment_header
 from tests.support.storage.faulty_files import FaultyFiles, split_into_sectors
 from tests.support.storage.samples import (
@@ -79,7 +79,7 @@ def last_segment(files: FaultyFiles) -> tuple[Path, bytes]:
 def last_batch(files: FaultyFiles) -> tuple[Path, bytes, int]:
     """The last segment, its bytes, and where its last batch starts."""
     path, data = last_segment(files)
-    scan = SegmentScan(path, data, decode_segment_header(data, path), is_last=True)
+    scan = SegmentScanner(path, data, decode_segment_header(data, path), is_last=True)
     start = FILE_HEADER_BYTES
     for batch in scan.read_batches():
         start = (batch.records or [batch.commit_record])[0].offset
@@ -93,7 +93,7 @@ def flips(byte: int) -> Iterator[int]:
 
 
 def recovery_of(files: FaultyFiles) -> WalRecoveryState:
-    return recover(files, DIRECTORY, FileOwner(CLUSTER, NODE))
+    return recover_wal(files, DIRECTORY, FileOwner(CLUSTER, NODE))
 
 
 def refusal(files: FaultyFiles) -> FatalNodeError:

@@ -21,7 +21,7 @@ from raftkv.storage.bootstrap import (
 from raftkv.storage.datadir import DiskSpaceReserve, lock_data_dir
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
-from raftkv.storage.segment import FILE_HEADER_BYTES, NO_SPACE_ADVICE, FileOwner, disk_failure_error
+from raftkv.storage.segment import FILE_HEADER_BYTES, NO_SPACE_ADVICE, FileOwner, make_disk_failure_error
 from raftkv.storage.snapshot_files import SnapshotStore
 from raftkv.storage.startup import open_storage
 from tests.support.storage.faulty_files import FaultyFiles, Room, TornWriteMode
@@ -182,7 +182,9 @@ def test_each_write_of_a_restore_and_a_first_start_names_a_lack_of_space(code: i
 
 @pytest.mark.parametrize(("code", "exit_code"), [(errno.EMFILE, 73), (errno.ENOMEM, 73), (errno.EIO, 74)])
 def test_only_a_failed_disk_has_the_exit_code_that_prevents_a_restart(code: int, exit_code: int) -> None:
-    assert disk_failure_error(DIRECTORY, "writing", OSError(code, os.strerror(code))).exit_code == exit_code
+    assert (
+        make_disk_failure_error(DIRECTORY, "writing", OSError(code, os.strerror(code))).exit_code == exit_code
+    )
 
 
 def test_a_snapshot_uses_the_reserve_except_for_its_last_file() -> None:

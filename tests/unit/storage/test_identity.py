@@ -15,7 +15,7 @@ from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import (
     IDENTITY_NAME,
     NodeIdentity,
-    SeedDataMetadata,
+    RestoredDataMetadata,
     read_identity,
     record_incarnation,
     write_identity,
@@ -24,7 +24,7 @@ from raftkv.storage.identity import (
 N1, N2 = NodeId("n1"), NodeId("n2")
 RUNS = {3: "aa" * 8, 4: "bb" * 8}
 IDENTITY = NodeIdentity(N1, "00ff" * 4, "0123456789abcdef", {N2: "b:2"}, RUNS)
-RESTORED = SeedDataMetadata("cd" * 32, SnapshotMeta(Index(7), Term(2), 99), ("fedcba9876543210",))
+RESTORED = RestoredDataMetadata("cd" * 32, SnapshotMeta(Index(7), Term(2), 99), ("fedcba9876543210",))
 
 
 def test_it_is_read_as_it_was_written(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ import pytest
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import NO_MEMBERS, Entry, Index, LogEnd, NodeId, Term
 from raftkv.errors import FatalNodeError
-from raftkv.server.bootstrap.force_new_cluster import read_surviving_node
+from raftkv.server.bootstrap.force_new_cluster import load_surviving_node_state
 from raftkv.sim.world.files import PowerCut, SimFileSystem, TornWriteMode
 from raftkv.storage.bootstrap import (
     InitialClusterState,
@@ -68,7 +68,11 @@ class Node:
             if not repairs:
                 raise
             execute_repair(
-                files, directory, identity.file_owner, plan_repair(files, directory, identity), SEGMENT_BYTES
+                files,
+                directory,
+                identity.file_header_ids,
+                plan_repair(files, directory, identity),
+                SEGMENT_BYTES,
             )
             self.was_repaired = True
             self._open()
@@ -269,7 +273,7 @@ def test_no_single_file_takes_a_promise_with_it(is_stopped: bool) -> None:
         node.vote(term)
         node.append(400, 400)
         node.snapshot()
-        node.opened.wal.finalize_and_remove_through(Index(len(node.entries) - 2))
+        node.opened.wal.compact_through(Index(len(node.entries) - 2))
         node.append(10)
         copies.append(node.contents)
         if is_stopped:
@@ -327,7 +331,7 @@ def test_the_tools_agree_with_a_start() -> None:
         with pytest.raises(TruncatedLogError):
             list(dump_wal(DIRECTORY, damaged.files))
         with pytest.raises(TruncatedLogError):
-            read_surviving_node(damaged.files, DIRECTORY)
+            load_surviving_node_state(damaged.files, DIRECTORY)
         assert damaged.contents == contents
 
 
@@ -378,7 +382,7 @@ def live(node: Node) -> None:
     node.append(400, 400, 6_000, 10)
     node.vote(LATE_TERM)
     node.snapshot()
-    node.opened.wal.finalize_and_remove_through(Index(3))
+    node.opened.wal.compact_through(Index(3))
     node.opened.wal.close_cleanly()
     node.start()
     node.append(700)

@@ -65,7 +65,7 @@ def test_round_trip(salt: int, one: Entry, hard_state: HardState, commit: r.Comm
     incarnation = one.time_ms
     parts = [
         b"".join(r.encode_entry_parts(salt, one)),
-        r.encode_hard_state(salt, hard_state),
+        r.encode_hard_state_record(salt, hard_state),
         r.encode_boot_record(salt, incarnation),
         r.encode_commit_record(salt, commit),
     ]
@@ -77,7 +77,7 @@ def test_round_trip(salt: int, one: Entry, hard_state: HardState, commit: r.Comm
     assert [p.offset % 32 for p in read] == [0, 0, 0, 0]
     assert [p.end - p.offset for p in read] == [len(p) for p in parts]
     assert r.decode_entry(read[0]) == one
-    assert r.decode_hard_state(read[1]) == hard_state
+    assert r.decode_hard_state_record(read[1]) == hard_state
     assert r.decode_boot_record(read[2]) == incarnation
     assert r.decode_commit_record(read[3]) == commit
 
@@ -157,8 +157,8 @@ def raw(record_type: int, payload: bytes) -> r.WalRecord:
     [
         (r.decode_entry, bytes(24)),
         (r.decode_entry, bytes(16) + b"\x63" + bytes(8)),  # a kind that doesn't exist yet
-        (r.decode_hard_state, bytes(7)),
-        (r.decode_hard_state, bytes(8) + b"\xff"),
+        (r.decode_hard_state_record, bytes(7)),
+        (r.decode_hard_state_record, bytes(8) + b"\xff"),
         (r.decode_boot_record, bytes(9)),
         (r.decode_commit_record, bytes(13)),
     ],

@@ -49,7 +49,7 @@ def start(files: SimFileSystem, identity: NodeIdentity = IDENTITY) -> OpenedStor
             files, DIRECTORY, CLUSTER, NODE, segment_bytes=SEGMENT_BYTES, repeats_hard_state=True
         )
     execute_repair(
-        files, DIRECTORY, identity.file_owner, plan_repair(files, DIRECTORY, identity), SEGMENT_BYTES
+        files, DIRECTORY, identity.file_header_ids, plan_repair(files, DIRECTORY, identity), SEGMENT_BYTES
     )
     return open_storage(files, DIRECTORY, CLUSTER, NODE, segment_bytes=SEGMENT_BYTES, repeats_hard_state=True)
 
@@ -278,7 +278,7 @@ def test_scrubbing_ignores_what_is_written_or_removed_meanwhile() -> None:
     steps = scrub(files, opened.snapshots, opened.wal.synced_path_and_offset)
     next(steps)
     opened.wal.append([write(made(11, 5))])
-    assert opened.wal.finalize_and_remove_through(Index(10))
+    assert opened.wal.compact_through(Index(10))
     assert found_in(steps) == []
 
 

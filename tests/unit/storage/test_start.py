@@ -37,7 +37,7 @@ def node(last: int, *snapshots: int, drop: int = 0) -> SimFileSystem:
         opened.wal.append_and_sync([write(one)])
     for index in snapshots:
         take(opened.snapshots, position(index), entries[:index])
-    opened.wal.finalize_and_remove_through(Index(drop))
+    opened.wal.compact_through(Index(drop))
     files.lose_power(TornWriteMode.LOST)
     return files
 
@@ -245,7 +245,7 @@ def install(opened: OpenedStorage) -> None:
 def snapshot_and_drop(opened: OpenedStorage) -> None:
     take(opened.snapshots, position(3), all_of(opened)[:3])
     opened.snapshots.remove_all_but_newest(2)
-    opened.wal.finalize_and_remove_through(Index(2))
+    opened.wal.compact_through(Index(2))
 
 
 @pytest.mark.parametrize("tear", list(TornWriteMode))

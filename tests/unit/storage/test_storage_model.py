@@ -94,7 +94,7 @@ class StorageModel(RuleBasedStateMachine):
     def drop(self, data: st.DataObject, newest: bool) -> None:
         metas = self.opened.snapshots.list_metadata()
         covered = 0 if not metas else metas[0].index if newest else metas[-1].index
-        self.wal.finalize_and_remove_through(Index(data.draw(st.integers(0, covered), label="index")))
+        self.wal.compact_through(Index(data.draw(st.integers(0, covered), label="index")))
 
     @rule(data=st.data(), more=st.integers(0, 3), same=st.booleans())
     def install(self, data: st.DataObject, more: int, same: bool) -> None:
@@ -172,7 +172,7 @@ class StorageModel(RuleBasedStateMachine):
         self.files.calls_until_power_cut = calls
         with suppress(PowerCut):
             self.snapshot_of(data, self.entries)
-            self.wal.finalize_and_remove_through(self.opened.snapshots.list_metadata()[-1].index)
+            self.wal.compact_through(self.opened.snapshots.list_metadata()[-1].index)
         self.crash(tear, [])
 
     @rule(calls=st.integers(0, 12), tear=TEARS)

@@ -12,8 +12,8 @@ from raftkv.sim.world.files import PowerCut, SimFileSystem, TornWriteMode
 from raftkv.storage.inspect import dump_wal
 from raftkv.storage.record import CommitPayload, RecordType, encode_commit_record
 from raftkv.storage.recovery import RecoveredLog, WalRecoveryState
-from raftkv.storage.scan import SegmentScan
-from raftkv.storage.segment import FILE_HEADER_BYTES, consecutive_segment_paths, decode_segment_header
+from raftkv.storage.scan import SegmentScanner
+from raftkv.storage.segment import FILE_HEADER_BYTES, decode_segment_header, require_consecutive_segments
 from raftkv.storage.wal import Wal
 from tests.support.storage.samples import DIRECTORY, NODE, entry, indexes, open_wal, position, write
 
@@ -40,7 +40,7 @@ def reopened(files: SimFileSystem) -> WalRecoveryState:
 
 def lose(files: SimFileSystem, count: int) -> None:
     """The first ``count`` segments, as when the power goes while more are removed."""
-    for path in consecutive_segment_paths(DIRECTORY, files.list_directory(DIRECTORY))[:count]:
+    for path in require_consecutive_segments(DIRECTORY, files.list_directory(DIRECTORY))[:count]:
         files.unlink(path)
     files.sync_directory(DIRECTORY)
 
@@ -54,7 +54,7 @@ def test_dropped_segments_leave_the_rest(index: int) -> None:
     files, wal = log(5)
     assert segments(files) == [1, 2, 3, 4, 5]
     dropped = min(index, 4)  # the segment that is written now stays
-    assert wal.finalize_and_remove_through(Index(index)) == dropped
+    assert wal.compact_through(Index(index)) == dropped
     wal.append_and_sync([write(entry(6))])
     expected = position(dropped) if dropped else NO_SNAPSHOT
     assert state(reopened(files)) == (expected, list(range(dropped + 1, 7)))
@@ -65,7 +65,7 @@ def test_the_first_segment_left_carries_incarnation_and_votes() -> None:
     files, wal = log(3)
     wal.append_and_sync([write(term=7, vote="n2")])
     wal.append_and_sync([write(entry(4))])
-    wal.finalize_and_remove_through(Index(4))
+    wal.compact_through(Index(4))
     assert reopened(files).log.hard_state.voted_for == "n2"
     for incarnation in (2, 3):
         assert reopened(files).incarnation == incarnation
@@ -78,7 +78,7 @@ def test_a_reopened_log_knows_what_may_go() -> None:
     assert segments(files) == [1, 2, 3, 4, 5]
     files.on_process_death()
     wal, _ = open_wal(files, segment_bytes=ONE_EACH)
-    assert wal.finalize_and_remove_through(Index(3)) == 3
+    assert wal.compact_through(Index(3)) == 3
     assert segments(files) == [4, 5], "segment 4 holds entry 4"
     assert state(reopened(files)) == (position(3, 2), [])
 
@@ -87,7 +87,7 @@ def test_what_replaces_an_entry_below_the_first_segment_left() -> None:
     """The log stood at 4@1 when segment 5 was begun, and 3@2 replaced it: what is left begins after 3@2."""
     files, wal = log(4)
     wal.append_and_sync([write(*(entry(index, term=2) for index in range(3, 7)))])
-    assert wal.finalize_and_remove_through(Index(4)) == 4
+    assert wal.compact_through(Index(4)) == 4
     assert state(reopened(files)) == (position(3, 2), [4, 5, 6])
     wal, _ = open_wal(files, segment_bytes=ONE_EACH)
     wal.append_and_sync([write(entry(7, term=2))])
@@ -97,12 +97,12 @@ def test_what_replaces_an_entry_below_the_first_segment_left() -> None:
 def test_what_is_final_is_not_replaced() -> None:
     for bad in (write(entry(3, term=9)), write(boundary=position(2)), write(boundary=position(3, 9))):
         files, wal = log(5)
-        wal.finalize_and_remove_through(Index(3))
+        wal.compact_through(Index(3))
         with pytest.raises(FatalNodeError, match="broken invariant") as refused:
             wal.append_and_sync([bad])
         assert refused.value.exit_code == 70
     files, wal = log(5)
-    wal.finalize_and_remove_through(Index(9))
+    wal.compact_through(Index(9))
     wal.append_and_sync([write(entry(6))])
     assert indexes(reopened(files))[-1] == 6, "no more is final than there is"
 
@@ -110,7 +110,7 @@ def test_what_is_final_is_not_replaced() -> None:
 def test_a_drop_makes_what_replaces_an_entry_durable_first() -> None:
     files, wal = log(3)
     wal.append([write(entry(3, term=2))])
-    wal.finalize_and_remove_through(Index(3))
+    wal.compact_through(Index(3))
     assert state(reopened(files))[0] == position(3, 2)
 
 
@@ -120,7 +120,7 @@ def test_power_cuts_while_segments_go(calls: int, tear: TornWriteMode) -> None:
     files, wal = log(4)
     files.calls_until_power_cut = calls
     with pytest.raises(PowerCut):
-        wal.finalize_and_remove_through(Index(3))
+        wal.compact_through(Index(3))
     files.lose_power(tear)
     recovered = open_wal(files, segment_bytes=ONE_EACH)[1]
     assert indexes(recovered)[-1] == 4
@@ -136,10 +136,10 @@ def test_a_disk_that_fails_while_segments_go_stops_the_log(monkeypatch: pytest.M
     with pytest.raises(
         FatalNodeError, match=r"0001\.log: removing a segment failed: Input/output"
     ) as refused:
-        wal.finalize_and_remove_through(Index(3))
+        wal.compact_through(Index(3))
     assert refused.value.exit_code == 74
     with pytest.raises(FatalNodeError, match="closed or has failed"):
-        wal.finalize_and_remove_through(Index(3))
+        wal.compact_through(Index(3))
 
 
 @pytest.mark.parametrize(
@@ -215,7 +215,7 @@ def test_after_a_boundary_the_old_segments_can_go() -> None:
     wal.append_and_sync([write(boundary=position(9, 2))])
     wal.append_and_sync([write(entry(10, bytes(300), term=2))])
     wal.append_and_sync([write(entry(11, term=2))])
-    assert wal.finalize_and_remove_through(Index(9)) >= 3
+    assert wal.compact_through(Index(9)) >= 3
     assert state(reopened(files)) == (position(9, 2), [10, 11])
 
 
@@ -236,10 +236,10 @@ def test_entries_must_follow_a_boundary() -> None:
 
 def strip_positions(files: SimFileSystem) -> None:
     """Make of all segments what a version before there were POSITION records wrote."""
-    for path in consecutive_segment_paths(DIRECTORY, files.list_directory(DIRECTORY)):
+    for path in require_consecutive_segments(DIRECTORY, files.list_directory(DIRECTORY)):
         data = files.read(path)
         header = decode_segment_header(data, path)
-        scan = SegmentScan(path, data, header, is_last=True)
+        scan = SegmentScanner(path, data, header, is_last=True)
         first = next(scan.read_batches())
         kept = [record for record in first.records if record.type != RecordType.POSITION]
         raw = b"".join(data[record.offset : record.end] for record in kept)
@@ -256,20 +256,18 @@ def test_segments_that_don_t_say_where_they_begin_stay_until_there_is_one_that_d
     strip_positions(files)
     wal, recovered = open_wal(files, segment_bytes=ONE_EACH)
     assert state(recovered) == (NO_SNAPSHOT, [1, 2, 3])
-    assert wal.finalize_and_remove_through(Index(3)) == 0
+    assert wal.compact_through(Index(3)) == 0
     for index in (4, 5):
         wal.append_and_sync([write(entry(index, bytes(300)))])
-    assert wal.finalize_and_remove_through(Index(5)) == 0, (
-        "the second couldn't be the first if the power went then"
-    )
+    assert wal.compact_through(Index(5)) == 0, "the second couldn't be the first if the power went then"
     assert indexes(reopened(files)) == [1, 2, 3, 4, 5]
-    files.unlink(consecutive_segment_paths(DIRECTORY, files.list_directory(DIRECTORY))[0])
+    files.unlink(require_consecutive_segments(DIRECTORY, files.list_directory(DIRECTORY))[0])
     with pytest.raises(FatalNodeError, match="begins at index 2, but the previous segment ends at 0"):
         open_wal(files)
 
 
 def test_the_first_segment_left_says_whose_it_is() -> None:
     files, wal = log(3)
-    wal.finalize_and_remove_through(Index(2))
+    wal.compact_through(Index(2))
     with pytest.raises(FatalNodeError, match=f"belongs to node '{NODE}'"):
         open_wal(files, node_id=NodeId("n2"))

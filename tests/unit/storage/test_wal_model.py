@@ -14,7 +14,7 @@ from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, S
 from raftkv.errors import FatalNodeError
 from raftkv.storage.bootstrap import InitialClusterState, initialize_log, load_or_create_identity
 from raftkv.storage.inspect import verify_data_dir
-from raftkv.storage.recovery import RecoveredLog, WalRecoveryState, recover
+from raftkv.storage.recovery import RecoveredLog, WalRecoveryState, recover_wal
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.wal import Wal
 from tests.support.scale import examples
@@ -38,13 +38,13 @@ class WalModel(RuleBasedStateMachine):
         self.under_way: RecoveredLog | None = None  # with the batch that was written but not acknowledged
         identity = load_or_create_identity(self.files, DIRECTORY, NODE)
         initialize_log(self.files, DIRECTORY, identity, InitialClusterState(CLUSTER, {NodeId("n2"): "n2:1"}))
-        self.incarnation = recover(self.files, DIRECTORY, FileOwner(CLUSTER, NODE)).incarnation
+        self.incarnation = recover_wal(self.files, DIRECTORY, FileOwner(CLUSTER, NODE)).incarnation
         self.start()
 
     def open(self) -> tuple[Wal, WalRecoveryState]:
         """Open the log with a manifest, as a node does."""
         owner = FileOwner(CLUSTER, NODE)
-        recovery = recover(self.files, DIRECTORY, owner)
+        recovery = recover_wal(self.files, DIRECTORY, owner)
         return Wal.open_for_append(self.files, DIRECTORY, owner, recovery, self.segment_bytes), recovery
 
     def start(self) -> None:

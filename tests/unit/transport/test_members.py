@@ -263,13 +263,13 @@ async def test_a_copy_that_was_started_beside_the_member_does_not_take_its_place
         assert await says(one, **copy) is None, "as after a restart"
         await until(
             lambda: (
-                one.network._registry.get_known_state(N2).last_connected_incarnation
+                one.network._registry.get_known_peer_state(N2).last_connected_incarnation
                 == Incarnation("d1", 8, "copy")
             )
         )
         assert await says(one, **DISK) is None, "it lives"
         await until(
-            lambda: one.network._registry.get_known_state(N2).last_connected_incarnation == REGISTERED
+            lambda: one.network._registry.get_known_peer_state(N2).last_connected_incarnation == REGISTERED
         )
         assert await says(one, **copy) is CloseCode.WRONG_DATA
         again = {"directory": "d1", "incarnation": 9, "runs": {7: "g", 8: "copy", 9: "i"}}

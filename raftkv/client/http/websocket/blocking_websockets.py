@@ -51,7 +51,7 @@ class _SocketFreeList:
     def __init__(self) -> None:
         self.idle: list[_BlockingWebSocket] = []
         self.opening: list[_BlockingWebSocket] = []
-        self.is_retired = False
+        self.is_pool_retired = False
 
     def put(self, socket: _BlockingWebSocket) -> None:
         if socket.protocol.has_opened:
@@ -60,7 +60,7 @@ class _SocketFreeList:
             self.opening.append(socket)
 
         # Check after appending, because another thread may be retiring the pool concurrently.
-        if self.is_retired:
+        if self.is_pool_retired:
             self.abort_all()
 
     def abort_all(self) -> None:
@@ -81,7 +81,7 @@ class _BlockingWebSocket:
         self, connection: InterruptibleSocket, handshake: HandshakeParams, free_list: _SocketFreeList
     ) -> None:
         self.protocol = SansIoWebSocket(handshake)
-        self.last_used_at_s = time.monotonic()
+        self.idle_since_s = time.monotonic()
         # The current call's response or error; None until it arrives.
         self.result: BufferedResponse | RequestNotSent | NoResponse | None = None
         self._connection = connection
@@ -111,7 +111,7 @@ class _BlockingWebSocket:
         """
         waiter = current_waiter.get()
         while self.result is None and time.monotonic() < until:
-            max_block_s = waiter.check_interrupts()  # raises on a timeout or cancellation
+            max_block_s = waiter.poll_and_get_wait_s()  # raises on a timeout or cancellation
             self._receive_and_process(min(max_block_s, WAIT_RESOLUTION_S))
 
     def close(self) -> None:
@@ -119,10 +119,10 @@ class _BlockingWebSocket:
 
         If the call has no result yet, the socket is closed, which also cancels any wait on the node.
         """
-        if self.result is None or self.protocol.is_closed or self.protocol.is_retired:
+        if self.result is None or self.protocol.is_closed or self.protocol.is_draining:
             self.abort()
         else:
-            self.result, self.last_used_at_s = None, time.monotonic()
+            self.result, self.idle_since_s = None, time.monotonic()
             self._free_list.put(self)
 
     def abort(self) -> None:
@@ -138,7 +138,7 @@ class _BlockingWebSocket:
         else:
             for response in protocol.receive(data):
                 if response.number == self.last_call_number:
-                    self.result = protocol.process_response(response)
+                    self.result = protocol.handle_call_response(response)
             if unsent := protocol.data_to_send():
                 self._connection.start_send(unsent)
         if protocol.is_closed and self.result is None:
@@ -178,11 +178,11 @@ class BlockingWebSocketPool:
             except IndexError:
                 return None
             was_just_used = (
-                socket.last_call_number > 0 and time.monotonic() - socket.last_used_at_s < _RECENTLY_USED_S
+                socket.last_call_number > 0 and time.monotonic() - socket.idle_since_s < _RECENTLY_USED_S
             )
             if not was_just_used:
                 socket.process_pending_data()
-                if socket.protocol.is_closed or time.monotonic() - socket.last_used_at_s >= MAX_IDLE_S:
+                if socket.protocol.is_closed or time.monotonic() - socket.idle_since_s >= MAX_IDLE_S:
                     socket.abort()
                     continue
             socket.send(request, target, headers)
@@ -207,7 +207,7 @@ class BlockingWebSocketPool:
 
     def retire(self) -> None:
         """Close the free sockets now, and the others when their calls finish."""
-        self._free_list.is_retired = True
+        self._free_list.is_pool_retired = True
         self._free_list.abort_all()
 
     async def close(self) -> None:
@@ -220,7 +220,7 @@ class BlockingWebSocketPool:
         except IndexError:
             return
         socket.process_pending_data()
-        has_timed_out = time.monotonic() - socket.last_used_at_s >= CONNECT_TIMEOUT_S
+        has_timed_out = time.monotonic() - socket.idle_since_s >= CONNECT_TIMEOUT_S
         if not socket.protocol.has_opened and (socket.protocol.is_closed or has_timed_out):
             self._backoff_until = time.monotonic() + OPEN_FAILURE_BACKOFF_S
             socket.abort()

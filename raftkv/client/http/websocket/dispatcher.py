@@ -118,7 +118,7 @@ class WebSocketPool(Protocol):
 class WebSocketCapableTransport(Transport, Protocol):
     """A ``Transport`` that also supports WebSockets."""
 
-    def import_websockets(self) -> None:
+    def preload_websocket_module(self) -> None:
         """Import the modules that ``create_websocket_pool`` needs, so that no call triggers an import.
 
         During a call, an import could fail after the write has succeeded, and a fork or signal handler could
@@ -166,7 +166,7 @@ class WebSocketDispatcher:
         self._backoff_until: dict[str, float] = {}
         self._is_closed = False
         if enabled:
-            transport.import_websockets()
+            transport.preload_websocket_module()
 
     def should_try_websocket(self, request: Request) -> bool:
         """Return whether the request is eligible for a WebSocket, and any endpoint has offered a socket."""
@@ -185,11 +185,11 @@ class WebSocketDispatcher:
         If no socket is ready and the endpoint recently offered one, start opening it for later requests.
         """
         # OpenTelemetry instruments the HTTP library, so it wouldn't see a WebSocket call.
-        if self._instrumentor_module in sys.modules and self._may_request_be_traced():
+        if self._instrumentor_module in sys.modules and self._is_tracing_active():
             return None
-        # ``allowed_endpoints.current`` is an allowlist that only tests set. Leave it to REST to raise the
+        # ``allowed_endpoints.allowlist`` is an allowlist that only tests set. Leave it to REST to raise the
         # error.
-        if allowed_endpoints.current is not None and not allowed_endpoints.is_allowed(endpoint):
+        if allowed_endpoints.allowlist is not None and not allowed_endpoints.is_allowed(endpoint):
             return None
         target = build_request_target(request, timeout_params)
         headers = (
@@ -206,7 +206,7 @@ class WebSocketDispatcher:
         if size_bytes > MAX_CALL_BYTES:
             return None
         cached = self._pools.get(endpoint)
-        if cached is None or not self._has_current_settings(cached, credentials, cluster_id):
+        if cached is None or not self._is_pool_up_to_date(cached, credentials, cluster_id):
             self._open_socket_if_offered(endpoint, credentials, cluster_id, cached=None)
             return None
         call = cached.pool.send(request, target, headers)
@@ -260,7 +260,7 @@ class WebSocketDispatcher:
                 pool for pool in (*self._retired_pools, cached.pool) if pool.has_connected_sockets
             ]
 
-    def _has_current_settings(self, cached: _CachedPool, credentials: Credentials, cluster_id: str) -> bool:
+    def _is_pool_up_to_date(self, cached: _CachedPool, credentials: Credentials, cluster_id: str) -> bool:
         """Return whether the pool was created with the current cluster id, credentials and TLS context."""
         return (
             cached.cluster_id == cluster_id
@@ -282,7 +282,7 @@ class WebSocketDispatcher:
         )
         return self._pools.setdefault(endpoint, _CachedPool(pool, auth_headers, cluster_id, tls))
 
-    def _may_request_be_traced(self) -> bool:
+    def _is_tracing_active(self) -> bool:
         """Return whether OpenTelemetry may record the current request.
 
         Only modules that the application has already imported are used.

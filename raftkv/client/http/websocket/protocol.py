@@ -51,7 +51,7 @@ class SansIoWebSocket:
         self.is_closed = False
 
         # Whether the socket should get no further calls, for example because the node is shutting down.
-        self.is_retired = False
+        self.is_draining = False
         self._endpoint = handshake.endpoint
         self._fragments: list[bytes] = []
         self._bytes_received_while_opening = 0
@@ -104,7 +104,7 @@ class SansIoWebSocket:
         self.has_opened = self.max_calls != 0
         return []
 
-    def process_response(self, response: CallResponse) -> BufferedResponse | RequestNotSent | NoResponse:
+    def handle_call_response(self, response: CallResponse) -> BufferedResponse | RequestNotSent | NoResponse:
         """Convert a response into the call's result. A ``connection: close`` header retires the socket."""
         if response.status == STATUS_USE_REST:
             return RestFallbackRequired()
@@ -112,5 +112,5 @@ class SansIoWebSocket:
             return NoResponse("the node cancelled the call")
         # Nodes send this header only with the value ``close``.
         if "connection" in response.headers:
-            self.is_retired = True
+            self.is_draining = True
         return BufferedResponse(self._endpoint, response.status, response.headers, response.body)

@@ -42,7 +42,7 @@ class WorkerLock:
         self._notifier = Notifier(self._runtime)
 
     @property
-    def is_shared(self) -> bool:
+    def allows_new_holders(self) -> bool:
         """Whether no holder has or awaits exclusive mode. Also true if the lock isn't held at all."""
         return not self._upgraders
 

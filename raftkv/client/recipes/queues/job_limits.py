@@ -44,14 +44,14 @@ class JobBurst:
         self._runtime = runtime
         self._worker_lock = worker_lock
         self._is_only_queue = queue_count == 1
-        # Set by ``start_time_limit``, when the first job has arrived.
+        # Set by ``start_timer``, when the first job has arrived.
         self._deadline = 0.0
 
         # A worker that exits after ``worker_max_jobs`` must serve every queue before then. With 12 jobs and 3
         # queues, for example, a burst has at most 4 jobs. The limit may be fractional.
         self._max_burst_jobs = min(MAX_BURST_JOBS, worker_max_jobs / queue_count)
 
-    def start_time_limit(self) -> None:
+    def start_timer(self) -> None:
         self._deadline = self._runtime.time() + MAX_BURST_S
 
     def release_worker_lock(self) -> None:
@@ -61,7 +61,7 @@ class JobBurst:
     @property
     def is_preempted(self) -> bool:
         """Whether a job needs to run alone, or the worker is stopping."""
-        return not self._worker_lock.is_shared or self.activity.is_stopping
+        return not self._worker_lock.allows_new_holders or self.activity.is_stopping
 
     @property
     def can_continue(self) -> bool:
@@ -83,12 +83,12 @@ class JobBudget:
     def __init__(self, max_jobs: float) -> None:
         self.max_jobs = max_jobs
         # Unlike ``+= 1``, advancing an ``itertools.count`` is atomic, so no lock is needed.
-        self._spend_attempts = count()
+        self._consume_attempts = count()
         self._is_exhausted = False
 
-    def try_spend(self) -> bool:
+    def try_consume(self) -> bool:
         """Count one job. Return False if no more may start."""
-        return not self._is_exhausted and next(self._spend_attempts) < self.max_jobs
+        return not self._is_exhausted and next(self._consume_attempts) < self.max_jobs
 
     def exhaust(self) -> None:
         """Allow no further jobs, regardless of how many have started."""
@@ -109,5 +109,5 @@ class JobPermit:
     def try_acquire(self) -> bool:
         """Return whether the job may start, charging the budget on the first success."""
         if not self._is_acquired:
-            self._is_acquired = self._budget.try_spend()
+            self._is_acquired = self._budget.try_consume()
         return self._is_acquired

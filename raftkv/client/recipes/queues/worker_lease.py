@@ -20,13 +20,13 @@ from raftkv.client.calls.queues import QueueApiClient
 from raftkv.client.forks import CLONE_SUSPECTED_AFTER_S
 from raftkv.client.recipes.permissions import annotate_permission_error
 from raftkv.client.requests import Request, build_query
-from raftkv.client.runtime.interface import Notifier, Runtime, StepDelay, Task
+from raftkv.client.runtime.interface import Notifier, Runtime, StepSchedule, Task
 from raftkv.errors import JobLost, RaftkvError
 
 # A job that was never received is released by the second reconciliation that finds it.
 RECONCILE_INTERVAL_S = 2.0
 # Reconciliations share a thread pool, and may wait for a free thread indefinitely.
-_RECONCILE_DELAY = StepDelay(delay_s=RECONCILE_INTERVAL_S, max_delay_s=inf, pool_key="worker leases")
+_RECONCILE_DELAY = StepSchedule(delay_s=RECONCILE_INTERVAL_S, max_delay_s=inf, pool_key="worker leases")
 
 _MAX_HOST_CHARACTERS = 50
 
@@ -77,7 +77,9 @@ class WorkerLease:
         self._reconcile_task: Task[None] | None = None
 
     def start_reconciling(self) -> None:
-        self._reconcile_task = self._pool.runtime.spawn_periodic(self._revoke_or_reconcile, _RECONCILE_DELAY)
+        self._reconcile_task = self._pool.runtime.spawn_periodic(
+            self._run_periodic_maintenance, _RECONCILE_DELAY
+        )
 
     @property
     def is_reconcile_task_running(self) -> bool:
@@ -134,7 +136,7 @@ class WorkerLease:
         # ``RuntimeError`` means that the client is closed.
         with suppress(RaftkvError, RuntimeError):
             async with self._pool.lease_client._timeout_on_shutdown():
-                await self._reconcile_deliveries(skip_new=False)
+                await self._reconcile_deliveries(is_periodic=False)
 
     async def revoke_if_unused(self) -> None:
         """If the lease has no references, retire it, release its orphaned jobs and revoke it."""
@@ -152,7 +154,7 @@ class WorkerLease:
             with suppress(RuntimeError):
                 await self.kept_lease.stop()
 
-    async def stop_reconciling_if_ended(self) -> None:
+    async def stop_reconciling_if_lease_ended(self) -> None:
         if self._is_lost_or_revoked and self._reconcile_task is not None:
             await self._pool.runtime.cancel_and_wait(self._reconcile_task)
 
@@ -168,7 +170,7 @@ class WorkerLease:
             not self._references and abs(time.time() - self._last_used_at_wall_s) >= CLONE_SUSPECTED_AFTER_S
         )
 
-    async def _revoke_or_reconcile(self) -> StepDelay | None:
+    async def _run_periodic_maintenance(self) -> StepSchedule | None:
         """Revoke or reconcile the lease. Return the delay until the next run, or None to stop."""
         if self._is_idle or self._is_retired:
             await self.revoke_if_unused()
@@ -176,16 +178,16 @@ class WorkerLease:
             return None
         try:
             with suppress(RaftkvError):
-                await self._reconcile_deliveries(skip_new=True)
+                await self._reconcile_deliveries(is_periodic=True)
         except RuntimeError:
             # The client is closed.
             return None
         return _RECONCILE_DELAY
 
-    async def _reconcile_deliveries(self, *, skip_new: bool) -> None:
+    async def _reconcile_deliveries(self, *, is_periodic: bool) -> None:
         """Fetch the lease's deliveries from the cluster, and release the orphaned ones."""
         timeout_s = self._api.executor.timeout_s
-        if not skip_new:
+        if not is_periodic:
             # The caller of ``release_orphaned_jobs`` is waiting, so each request gets at most one TTL.
             timeout_s = min(timeout_s, self.kept_lease.ttl_s)
         receipts = await self._fetch_receipts(timeout_s)
@@ -193,7 +195,7 @@ class WorkerLease:
         self._unknown_receipts = {receipt for receipt in receipts if receipt not in self._delivery_states}
         for receipt in receipts:
             is_first_sighting = receipt in self._unknown_receipts and receipt not in previously_unknown
-            if skip_new and is_first_sighting:
+            if is_periodic and is_first_sighting:
                 continue  # The response to the claim may still be in flight.
             # Mark an unknown delivery as orphaned, so that a late response can't start its job.
             state = self._delivery_states.setdefault(receipt, _DeliveryState.ORPHANED)
@@ -201,7 +203,7 @@ class WorkerLease:
                 continue
             with suppress(JobLost):
                 release_fields = {"receipt": receipt, "crashed": receipt in self._crashed_receipts}
-                await self._api.end_delivery("/release", release_fields, timeout=timeout_s)
+                await self._api.report_job_outcome("/release", release_fields, timeout=timeout_s)
                 # A clone of this process may have claimed the job, so stop sharing the lease with it.
                 self._is_retired = True
 
@@ -235,7 +237,7 @@ class WorkerLeasePool:
 
         The caller must call the lease's ``remove_reference`` afterwards. Raises ``RaftkvError``.
         """
-        if (latest := self._try_acquire_latest(reference)) is not None:
+        if (latest := self._try_acquire_latest_lease(reference)) is not None:
             return latest
 
         self._waiters.append(reference)
@@ -243,11 +245,13 @@ class WorkerLeasePool:
             # Wait for our turn to request a lease, unless we can acquire an earlier waiter's lease first. The
             # wait has a timeout, because after a fork the first waiter may belong to the parent process.
             await self._waiter_notifier.wait_until(
-                lambda: self._waiters[0] is reference or self._try_acquire_latest(reference) is not None,
+                lambda: (
+                    self._waiters[0] is reference or self._try_acquire_latest_lease(reference) is not None
+                ),
                 RECONCILE_INTERVAL_S,
             )
             # Acquiring a lease twice with the same reference is harmless.
-            while (latest := self._try_acquire_latest(reference)) is None:
+            while (latest := self._try_acquire_latest_lease(reference)) is None:
                 await self._grant_lease()
             return latest
         finally:
@@ -268,9 +272,9 @@ class WorkerLeasePool:
         """Revoke the latest lease now, unless it is in use."""
         if (latest := self._latest_lease) is not None and latest.is_reconcile_task_running:
             await latest.revoke_if_unused()
-            await latest.stop_reconciling_if_ended()
+            await latest.stop_reconciling_if_lease_ended()
 
-    def _try_acquire_latest(self, reference: object) -> WorkerLease | None:
+    def _try_acquire_latest_lease(self, reference: object) -> WorkerLease | None:
         """Add ``reference`` to the latest lease and return that lease, or None if it isn't usable."""
         latest = self._latest_lease
         if latest is not None and latest.is_reconcile_task_running and latest.try_add_reference(reference):

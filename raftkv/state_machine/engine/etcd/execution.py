@@ -43,7 +43,7 @@ def execute(state: MachineState, command: EtcdCommand, budget: WorkBudget) -> Sl
     match command:
         case EtcdTxn() | EtcdPut() | EtcdDelete() | EtcdRange():
             resolved = yield from txn.resolve_branches(command)
-            result = yield from txn.execute_resolved(resolved)
+            result = yield from txn.execute_resolved_operation(resolved)
             yield from txn.commit()
             return result
         case EtcdStart():
@@ -67,7 +67,7 @@ def execute(state: MachineState, command: EtcdCommand, budget: WorkBudget) -> Sl
                 # Evict the least recently used login.
                 etcd.logins.popitem(last=False)
         case EtcdImport():
-            return importing.execute(state, command, budget)
+            return importing.execute_import_command(state, command, budget)
         case _:
             assert_never(command)
     return EmptyResult(store.revision)

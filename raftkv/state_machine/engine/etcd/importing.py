@@ -35,16 +35,16 @@ from raftkv.state_machine.store.lease import (
     MIN_ID,
     MIN_TTL_MS,
     NO_SHARD,
-    PAUSED_WITHOUT_SHARD_MS,
+    PAUSED_UNSHARDED_EXPIRY_MS,
     Lease,
 )
-from raftkv.state_machine.store.row import FIRST_KEY, check_row, unpack_lease_id, unpack_mod_revision
+from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, check_row, unpack_lease_id, unpack_mod_revision
 
 # (revision, key, row). The row is the packed value and metadata, or None for a deletion.
 _Change = tuple[int, bytes, bytes | None]
 
 # The special expiry time of all imported leases, which pauses their countdown.
-_PAUSED_EXPIRY_MS = PAUSED_WITHOUT_SHARD_MS
+_PAUSED_EXPIRY_MS = PAUSED_UNSHARDED_EXPIRY_MS
 # Stands in for a lease that old rows refer to, but that no longer exists in etcd. The importer sends expired
 # leases with ``MIN_TTL_MS``, so they compare equal to this.
 _EXPIRED_LEASE_PLACEHOLDER = Lease(MIN_TTL_MS, _PAUSED_EXPIRY_MS, is_implicit=False)
@@ -56,7 +56,7 @@ _NO_PART_APPLIED = -1
 _MAX_CLEARED_PER_CALL = 2_000
 
 
-def execute(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Result:
+def execute_import_command(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Result:
     """Apply one part of an import. On ``TxnFailed`` or ``BudgetExceeded``, the state is unchanged."""
     last_import = state.etcd.last_import
     store = state.store
@@ -67,7 +67,7 @@ def execute(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Res
     # If the importer is no longer running, another process can finish the import without knowing its id.
     if import_id == WILDCARD_IMPORT_ID and is_finish:
         import_id = last_import.id
-        part_number = _resolve_wildcard_part_number(state)
+        part_number = _infer_finish_part_number(state)
 
     is_same_import = import_id == last_import.id
     is_retry = is_same_import and part_number <= last_import.last_part_number
@@ -81,7 +81,7 @@ def execute(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Res
         raise _make_import_rejected_error(state, "this import has ended, or another one has replaced it")
     _apply_part(state, part, budget)
     _record_progress(state, part_number)
-    sync_lease_pause_and_retention(state)
+    reconcile_with_import_state(state)
     return EtcdResult(store.revision)
 
 
@@ -128,7 +128,7 @@ def _record_progress(state: MachineState, part_number: int) -> None:
     state.timeline.start_history_at(store.revision)
 
 
-def _resolve_wildcard_part_number(state: MachineState) -> int:
+def _infer_finish_part_number(state: MachineState) -> int:
     """Return the part number for a ``FinishImport`` that names no import. Reject an incomplete copy."""
     last_import = state.etcd.last_import
     if last_import.phase in (ImportPhase.NONE, ImportPhase.LOADING):
@@ -140,7 +140,7 @@ def _resolve_wildcard_part_number(state: MachineState) -> int:
     return last_import.last_part_number
 
 
-def sync_lease_pause_and_retention(state: MachineState) -> None:
+def reconcile_with_import_state(state: MachineState) -> None:
     """Unpause the leases if no import is running, and exempt the imported history from the size limits.
 
     This also runs after a snapshot is installed.
@@ -163,7 +163,7 @@ def _begin_import(state: MachineState, import_id: int, part_number: int) -> Resu
     """
     store = state.store
     leases = state.leases
-    leftover_keys = [key for key, _ in islice(store.iter_rows(FIRST_KEY, None), _MAX_CLEARED_PER_CALL)]
+    leftover_keys = [key for key, _ in islice(store.iter_rows(FIRST_CLIENT_KEY, None), _MAX_CLEARED_PER_CALL)]
     has_data = bool(leftover_keys or len(leases))
     has_interrupted_import = state.etcd.last_import.is_running
     was_restored = store.restored_revision != 0
@@ -171,7 +171,7 @@ def _begin_import(state: MachineState, import_id: int, part_number: int) -> Resu
         raise _make_import_rejected_error(
             state, "this cluster is in use: import into a new one, without keys and leases"
         )
-    _remove_leftovers(state, leftover_keys)
+    _remove_leftover_keys_or_leases(state, leftover_keys)
 
     # In etcd, an empty store is at revision 1.
     store.revision = max(1, store.revision)
@@ -186,11 +186,11 @@ def _begin_import(state: MachineState, import_id: int, part_number: int) -> Resu
     store.history.time_ms = state.time_ms
     state.etcd.last_import = ImportState(import_id, ImportPhase.LOADING, last_part_number)
     state.timeline.start_history_at(store.revision)
-    sync_lease_pause_and_retention(state)
+    reconcile_with_import_state(state)
     return EtcdResult(store.revision, more=has_data)
 
 
-def _remove_leftovers(state: MachineState, leftover_keys: list[bytes]) -> None:
+def _remove_leftover_keys_or_leases(state: MachineState, leftover_keys: list[bytes]) -> None:
     """Remove ``leftover_keys`` or, if there are none, a limited number of leases."""
     # A row of None deletes the key.
     state.store.import_rows([(key, None) for key in leftover_keys])
@@ -219,7 +219,7 @@ def _validate_changes(changes: Sequence[_Change], min_revision: int) -> int:
     last_revision = min_revision
     try:
         for revision, key, row in changes:
-            if revision < last_revision or key < FIRST_KEY:
+            if revision < last_revision or key < FIRST_CLIENT_KEY:
                 raise ValueError("it is out of order, or its key is reserved")
             last_revision = revision
             if row is not None:

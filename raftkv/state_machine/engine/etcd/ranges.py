@@ -109,7 +109,7 @@ class RangeCollector:
         """Whether more keys match than the limit allows."""
         return 0 < self._query.limit < self._match_count
 
-    def add(self, rows: Iterable[KeyAndRow]) -> RowPage:
+    def add_rows(self, rows: Iterable[KeyAndRow]) -> RowPage:
         """Add the next rows of the range. Return those that pass the filters, at most ``limit`` per call."""
         query = self._query
         matches = list(filter(self._matches_filters, rows) if self._has_filters else rows)
@@ -126,7 +126,7 @@ class RangeCollector:
             self._pages.append(page)
         return page
 
-    def page_size_bytes(self, page: RowPage) -> int:
+    def count_payload_bytes(self, page: RowPage) -> int:
         """Return the size of the page's keys, plus its values if they are returned or used for sorting."""
         key_bytes = sum(map(len, page.keys))
         if page.keys_only and self._query.sort_by != SortTarget.VALUE:

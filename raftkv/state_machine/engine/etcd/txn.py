@@ -51,7 +51,7 @@ ResolvedOperation = EtcdPut | EtcdDelete | EtcdRange | ResolvedBranch
 class EtcdTxnExecutor(TxnExecutor):
     """Executes one transaction with etcd's semantics.
 
-    Call ``resolve_branches``, pass its result to ``execute_resolved``, and then call ``commit``. Until then,
+    Call ``resolve_branches``, pass its result to ``execute_resolved_operation``, and then call ``commit``. Until then,
     writes are buffered in ``_overlay``. Each operation spends its estimated CPU cost from ``_budget``.
     """
 
@@ -86,7 +86,7 @@ class EtcdTxnExecutor(TxnExecutor):
             case _:
                 assert_never(operation)
 
-    def execute_resolved(self, operation: ResolvedOperation) -> Sliced[EtcdResult | TxnResult]:
+    def execute_resolved_operation(self, operation: ResolvedOperation) -> Sliced[EtcdResult | TxnResult]:
         match operation:
             case EtcdPut():
                 return (yield from self._put_key(operation))
@@ -97,7 +97,7 @@ class EtcdTxnExecutor(TxnExecutor):
             case ResolvedBranch():
                 results = []
                 for nested_operation in operation.operations:
-                    result = yield from self.execute_resolved(nested_operation)
+                    result = yield from self.execute_resolved_operation(nested_operation)
                     results.append(result)
                     yield from self._budget.maybe_yield()
                 return TxnResult(operation.succeeded, tuple(results), self.revision)
@@ -114,13 +114,13 @@ class EtcdTxnExecutor(TxnExecutor):
             previous_items = yield from self._collect_previous_items(self._get_row_as_mapping(key))
         content_type = None
         if value is None or lease is None:
-            if (row := self._read_row_and_charge_cost(key)) is None:
+            if (row := self._read_row_metered(key)) is None:
                 raise self._make_no_such_key_error()
             current_item = unpack_item(row)
             lease = current_item.lease if lease is None else lease
             if value is None:
                 # The preserved value counts as a read, because every node copies it.
-                self._deduct_from_byte_budget(len(current_item.value))
+                self._charge_bytes_read(len(current_item.value))
                 value = current_item.value
                 content_type = current_item.content_type
         # The write's position within its revision. etcd's checksum depends on it.
@@ -172,8 +172,8 @@ class EtcdTxnExecutor(TxnExecutor):
             count = len(rows)
             pages = paginate_rows(rows.items())
         else:
-            pages = self._charge_and_iter_pages(start, end, reverse=collector.needs_reverse_scan)
-            count = yield from self._overlay.count(start, end)
+            pages = self._iter_pages_metered(start, end, reverse=collector.needs_reverse_scan)
+            count = yield from self._overlay.count_keys(start, end)
         items = yield from self._collect_items(collector, pages)
         return EtcdResult(self.revision, items, count, collector.has_more)
 
@@ -189,8 +189,8 @@ class EtcdTxnExecutor(TxnExecutor):
                 break
             # Split the page further, because it may have large values.
             for rows in paginate_rows(page[:rows_needed]):
-                matches = collector.add(rows)
-                matched_bytes = collector.page_size_bytes(matches)
+                matches = collector.add_rows(rows)
+                matched_bytes = collector.count_payload_bytes(matches)
                 self._budget.spend((ROW_VISIT_COST + ROW_FETCH_COST) * len(rows) + read_cost(matched_bytes))
                 size_bytes += matched_bytes
             # The whole page was scanned, so it counts toward the time slice, even if few rows were needed.
@@ -219,7 +219,7 @@ class EtcdTxnExecutor(TxnExecutor):
 
 
 def _iter_reader_pages(reader: RangeReader, *, reverse: bool) -> Iterator[ScanPage]:
-    page, next_bound = reader.read_rows(SCAN_PAGE_ROWS, bound=None, reverse=reverse)
+    page, next_bound = reader.read_rows(SCAN_PAGE_ROWS, resume_key=None, reverse=reverse)
     yield page
     while next_bound is not None:
         page, next_bound = reader.read_rows(SCAN_PAGE_ROWS, next_bound, reverse=reverse)

@@ -4,7 +4,7 @@
 2. ``read_changed_rows`` reads the rows that have changed since, and is repeated until few remain.
 3. Once the shards are frozen, ``read_metadata_page`` reads their leases, idempotency keys and client
    sessions.
-4. After the move, ``read_leftover_keys`` finds the keys that the source must delete.
+4. After the move, ``read_keys_to_delete`` finds the keys that the source must delete.
 
 All times are on the source's replicated clock.
 """
@@ -20,7 +20,7 @@ from raftkv.state_machine.engine.shards import ShardStage
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.idempotency.keys import RETENTION_MS
 from raftkv.state_machine.idempotency.numbered_keys import ClientSessionRecord, pack_client_session
-from raftkv.state_machine.store.lease import MAX_TIME_MS, PAUSE_OFFSET_MS
+from raftkv.state_machine.store.lease import MAX_UNPAUSED_TIME_MS, PAUSE_OFFSET_MS
 from raftkv.state_machine.store.locks import shard_of_stored_key
 from raftkv.state_machine.store.row import format_stored_key, unpack_lease_id, unpack_mod_revision
 
@@ -30,14 +30,14 @@ CHUNK_BYTES = 256 << 10
 # The maximum number of rows or changes scanned for one chunk, which takes about a millisecond.
 _MAX_SCANNED_PER_CHUNK = 2_000
 # A batch of keys to delete ends once their rows reach this size. Freeing them takes 1 to 2 ms.
-_MAX_SWEEP_BYTES = 16 << 20
+_MAX_DELETED_ROW_BYTES = 16 << 20
 # The size of a metadata page, which holds several chunks. Pages are large because reading each one sorts all
 # idempotency keys.
 _PAGE_BYTES = 4 << 20
 # The nominal size of a lease or an idempotency key, excluding its result. It accounts for processing time.
 _ITEM_OVERHEAD_BYTES = 200
 # The metadata sections, in reading order.
-_LEASES, _IDEMPOTENCY_KEYS, _CLIENTS = range(3)
+_LEASES, _IDEMPOTENCY_KEYS, _SESSIONS = range(3)
 # Stands in for the sequence number of a client that has no stored results. Real numbers start at 1.
 _NO_SEQ = 0
 
@@ -47,13 +47,13 @@ _NO_SEQ = 0
 #     (_LEASES, shard, lease id)
 #     (_IDEMPOTENCY_KEYS, key)
 #     (_CLIENTS, client id, sequence number)
-_Position = tuple[Any, ...]
+_MetadataPosition = tuple[Any, ...]
 
 
 class _MetadataItem(NamedTuple):
     """One lease, idempotency key or part of a client session."""
 
-    position: _Position
+    position: _MetadataPosition
     shard: int
     # A ``MovedLease``, ``MovedResult`` or ``MovedClient``, depending on the section.
     values: Sequence[Any]
@@ -68,7 +68,7 @@ class _MetadataChunkBuilder:
     shard: int
     leases: list[Any] = field(default_factory=list)
     idempotency_keys: list[Any] = field(default_factory=list)
-    clients: list[Any] = field(default_factory=list)
+    sessions: list[Any] = field(default_factory=list)
     size_bytes: int = 0
 
     def add(self, item: _MetadataItem) -> None:
@@ -78,7 +78,7 @@ class _MetadataChunkBuilder:
         elif section == _IDEMPOTENCY_KEYS:
             self.idempotency_keys.append(item.values)
         else:
-            self.clients.append(item.values)
+            self.sessions.append(item.values)
         self.size_bytes += _ITEM_OVERHEAD_BYTES + item.size_bytes
 
 
@@ -113,7 +113,7 @@ class ShardNotFrozenError(Exception):
     """A shard isn't frozen for this move, so its final state can't be copied yet."""
 
 
-class ShardPinnedError(Exception):
+class ShardPinnedByLeaseError(Exception):
     """A shard can't move, because one of its keys is attached to a lease that predates sharding."""
 
 
@@ -162,7 +162,7 @@ def read_changed_rows(state: MachineState, shards: Collection[int], cursor: Sequ
     return _build_row_chunk(state, changed_rows.items(), (state.store.revision, 0), is_last=True)
 
 
-def read_leftover_keys(
+def read_keys_to_delete(
     state: MachineState, shards: Collection[int], start: bytes
 ) -> tuple[dict[int, list[bytes]], bytes | None]:
     """Read the next keys to delete, because their shards have left this group.
@@ -177,7 +177,11 @@ def read_leftover_keys(
             keys_by_shard.setdefault(shard, []).append(key)
             keys_bytes += len(key)
             rows_bytes += len(row)
-        if scanned_count == MAX_SWEEP_ITEMS or keys_bytes >= CHUNK_BYTES or rows_bytes >= _MAX_SWEEP_BYTES:
+        if (
+            scanned_count == MAX_SWEEP_ITEMS
+            or keys_bytes >= CHUNK_BYTES
+            or rows_bytes >= _MAX_DELETED_ROW_BYTES
+        ):
             next_possible_key = key + b"\0"
             return keys_by_shard, next_possible_key
     return keys_by_shard, None
@@ -205,7 +209,7 @@ def read_metadata_page(
     builders: list[_MetadataChunkBuilder] = []
     current_builder_by_shard: dict[int, _MetadataChunkBuilder] = {}
     page_bytes = 0
-    next_cursor: _Position | None = None
+    next_cursor: _MetadataPosition | None = None
     for item in _iter_metadata(state, list(epoch_by_shard), copy_started_at_ms, tuple(cursor)):
         if page_bytes >= _PAGE_BYTES:
             next_cursor = item.position
@@ -217,13 +221,13 @@ def read_metadata_page(
         builder.add(item)
         page_bytes += _ITEM_OVERHEAD_BYTES + item.size_bytes
     chunks = [
-        (builder.shard, builder.leases, builder.idempotency_keys, builder.clients) for builder in builders
+        (builder.shard, builder.leases, builder.idempotency_keys, builder.sessions) for builder in builders
     ]
     return ShardMetadataPage(chunks, next_cursor, frozen_at, state.leases.next_id)
 
 
 def _iter_metadata(
-    state: MachineState, shards: Sequence[int], copy_started_at_ms: int, start: _Position
+    state: MachineState, shards: Sequence[int], copy_started_at_ms: int, start: _MetadataPosition
 ) -> Iterator[_MetadataItem]:
     """Yield the shards' metadata items in order, from the position ``start``.
 
@@ -231,11 +235,11 @@ def _iter_metadata(
     """
     yield from _iter_renewed_or_empty_leases(state, shards, copy_started_at_ms, start)
     yield from _iter_idempotency_keys(state, shards, start)
-    yield from _iter_client_results(state, shards, start)
+    yield from _iter_client_sessions(state, shards, start)
 
 
 def _iter_renewed_or_empty_leases(
-    state: MachineState, shards: Sequence[int], copy_started_at_ms: int, start: _Position
+    state: MachineState, shards: Sequence[int], copy_started_at_ms: int, start: _MetadataPosition
 ) -> Iterator[_MetadataItem]:
     """Yield the leases that were renewed during the copy, or have no keys. The others were sent with rows."""
     start_section_and_shard = start[:2]
@@ -254,14 +258,14 @@ def _iter_renewed_or_empty_leases(
 
 
 def _iter_idempotency_keys(
-    state: MachineState, shards: Sequence[int], start: _Position
+    state: MachineState, shards: Sequence[int], start: _MetadataPosition
 ) -> Iterator[_MetadataItem]:
     """Yield the unexpired results of user-supplied idempotency keys."""
     moving_shards = dict.fromkeys(shards)  # an ordered set
     results = [
         (key, first_shard, stored)
         for key, stored in state.idempotency_keys.export_results()
-        if (first_shard := stored.first_matching_shard(moving_shards)) is not None
+        if (first_shard := stored.find_owning_shard(moving_shards)) is not None
         and (_IDEMPOTENCY_KEYS, key) >= start
     ]
     for key, shard, (stored_at_ms, fingerprint_and_shards, result) in sorted(results):
@@ -270,8 +274,8 @@ def _iter_idempotency_keys(
             yield _MetadataItem((_IDEMPOTENCY_KEYS, key), shard, values, len(key) + len(result))
 
 
-def _iter_client_results(
-    state: MachineState, shards: Sequence[int], start: _Position
+def _iter_client_sessions(
+    state: MachineState, shards: Sequence[int], start: _MetadataPosition
 ) -> Iterator[_MetadataItem]:
     """Yield the client sessions, split into one item per stored result.
 
@@ -282,35 +286,35 @@ def _iter_client_results(
     start_section_and_client = start[:2]
     sessions = sorted(
         session
-        for session in state.numbered_keys.export_sessions()
-        if (_CLIENTS, session.client) >= start_section_and_client
+        for session in state.client_sessions.export_sessions()
+        if (_SESSIONS, session.client) >= start_section_and_client
     )
     for session in sessions:
         moving_results = sorted(
             (seq, result)
             for seq, result in session.results
-            if result.first_matching_shard(moving_shards) is not None
+            if result.find_owning_shard(moving_shards) is not None
         )
         # A session doesn't belong to a particular shard, so put it in the first shard's chunks.
         shard = shards[0]
         if not moving_results:
-            yield _make_client_item(session._replace(results=()), _NO_SEQ, shard)
+            yield _make_session_item(session._replace(results=()), _NO_SEQ, shard)
         for seq, result in moving_results:
-            if (_CLIENTS, session.client, seq) >= start:
+            if (_SESSIONS, session.client, seq) >= start:
                 session_with_one_result = session._replace(results=((seq, result),))
-                yield _make_client_item(session_with_one_result, seq, shard)
+                yield _make_session_item(session_with_one_result, seq, shard)
 
 
-def _make_client_item(session: ClientSessionRecord, seq: int, shard: int) -> _MetadataItem:
+def _make_session_item(session: ClientSessionRecord, seq: int, shard: int) -> _MetadataItem:
     values = pack_client_session(session)
     _client, _last_used_at_ms, _low_watermark, packed_results = values
-    return _MetadataItem((_CLIENTS, session.client, seq), shard, values, len(packed_results))
+    return _MetadataItem((_SESSIONS, session.client, seq), shard, values, len(packed_results))
 
 
 def _build_row_chunk(
     state: MachineState, rows: Iterable[MovedRow], next_cursor: Any, *, is_last: bool
 ) -> ShardRowChunk:
-    """Group rows by shard, and add their leases. Raises ``ShardPinnedError`` if a lease can't move."""
+    """Group rows by shard, and add their leases. Raises ``ShardPinnedByLeaseError`` if a lease can't move."""
     rows_by_shard: dict[int, list[MovedRow]] = {}
     lease_ids_by_shard: dict[int, set[int]] = {}
     assert state.shards is not None
@@ -321,7 +325,7 @@ def _build_row_chunk(
         rows_by_shard.setdefault(shard, []).append((key, row))
         if row is not None and (lease_id := unpack_lease_id(row)):
             if lease_id < first_sharded_id:
-                raise ShardPinnedError(
+                raise ShardPinnedByLeaseError(
                     f"{format_stored_key(key)!r} is attached to lease {lease_id}, which predates sharding"
                 )
             lease_ids_by_shard.setdefault(shard, set()).add(lease_id)
@@ -340,9 +344,9 @@ def _export_lease(state: MachineState, lease_id: int) -> MovedLease:
     assert lease is not None
     assert state.shards is not None
     expires_at_ms = lease.expires_at_ms
-    if expires_at_ms > MAX_TIME_MS:
+    if expires_at_ms > MAX_UNPAUSED_TIME_MS:
         # Freezing has paused the lease, by setting its expiry to ``PAUSE_OFFSET_MS`` plus its remaining time.
         remaining_ms = expires_at_ms - PAUSE_OFFSET_MS
         frozen_at_ms = state.shards.local_shards[state.leases.shard_of_lease(lease_id)].frozen_at_ms
         expires_at_ms = frozen_at_ms + remaining_ms
-    return lease_id, lease.ttl_ms, max(0, expires_at_ms), lease.packed_origin
+    return lease_id, lease.ttl_ms, max(0, expires_at_ms), lease.packed_metadata

@@ -11,23 +11,30 @@ from collections.abc import Sequence
 from typing import assert_never
 
 from raftkv.state_machine.commands import steps
-from raftkv.state_machine.engine.sharding.owners import TABLE_KEY, GroupEntry, ShardOwner, ShardOwnerTable
+from raftkv.state_machine.engine.sharding.owners import (
+    OWNER_TABLE_KEY,
+    GroupEntry,
+    ShardOwnership,
+    ShardOwnerTable,
+)
 from raftkv.state_machine.engine.shards import (
     GroupMembership,
+    GroupMembershipStatus,
     GroupShardState,
-    GroupStatus,
     LocalShardState,
     ShardStage,
 )
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.store.lease import MAX_NATIVE_ID, MIN_ID, NO_SHARD
 from raftkv.state_machine.store.ring import SHARDS
-from raftkv.state_machine.store.row import FIRST_KEY
+from raftkv.state_machine.store.row import FIRST_CLIENT_KEY
 
 _INITIAL_HOME_SHARD_STATE = LocalShardState(ShardStage.SERVING, epoch=1, may_have_keys=True)
 
 
-def execute(state: MachineState, home_cluster_id: str, step: steps.AnyMembershipStep) -> str | None:
+def execute_membership_step(
+    state: MachineState, home_cluster_id: str, step: steps.AnyMembershipStep
+) -> str | None:
     """Apply a step. Return the reason if it is rejected, or else None. Raises ValueError if malformed."""
     sets_home_cluster = isinstance(
         step, steps.BeginSharding | steps.JoinStore | steps.BecomeHomeCluster | steps.SwitchHomeCluster
@@ -43,10 +50,10 @@ def execute(state: MachineState, home_cluster_id: str, step: steps.AnyMembership
                 store_id=step.store_id,
                 group_id=step.group_id,
                 home_incarnation=home_cluster_id,
-                status=GroupStatus.WAITING,
+                status=GroupMembershipStatus.WAITING,
                 first_sharded_lease_id=step.first_lease,
             )
-            return _join_store(state, membership, step.revision)
+            return _join_sharded_store(state, membership, step.revision)
         case steps.BecomeHomeCluster():
             return _take_over_as_home(state, home_cluster_id, step.table)
     # The remaining steps require the cluster to be a group already.
@@ -55,7 +62,7 @@ def execute(state: MachineState, home_cluster_id: str, step: steps.AnyMembership
     match step:
         case steps.FenceGroup():
             # Another cluster has replaced this group, so it must stop serving.
-            _update_membership(state, group.membership._replace(status=GroupStatus.REPLACED))
+            _update_membership(state, group.membership._replace(status=GroupMembershipStatus.REPLACED))
             return None
         case steps.SwitchHomeCluster():
             return _switch_home_cluster(state, group.membership, home_cluster_id, step)
@@ -64,7 +71,7 @@ def execute(state: MachineState, home_cluster_id: str, step: steps.AnyMembership
                 return "the group's membership has changed in the meantime"
             if isinstance(step, steps.ConfirmGroup):
                 return _confirm_group(state, group, step.epochs, step.stages)
-            return _leave_store(state, group)
+            return _leave_sharded_store(state, group)
         case _:
             assert_never(step)
 
@@ -84,7 +91,7 @@ def _initialize_home_cluster(
         store_id=home_cluster_id,
         group_id=home_cluster_id,
         home_incarnation=home_cluster_id,
-        status=GroupStatus.MEMBER,
+        status=GroupMembershipStatus.MEMBER,
         first_sharded_lease_id=first_sharded_lease_id,
     )
     if state.shards is not None:
@@ -94,24 +101,24 @@ def _initialize_home_cluster(
     table = ShardOwnerTable(
         home=group_name,
         groups={group_name: GroupEntry(id=home_cluster_id, cluster_id=home_cluster_id, urls=urls)},
-        owners=[ShardOwner(group_name)] * SHARDS,
+        owners=[ShardOwnership(group_name)] * SHARDS,
         store_id=home_cluster_id,
         first_sharded_lease_id=first_sharded_lease_id,
     )
-    state.store.put(TABLE_KEY, table.encode(), content_type=None)
+    state.store.put(OWNER_TABLE_KEY, table.encode(), content_type=None)
     return None
 
 
-def _join_store(state: MachineState, membership: GroupMembership, min_revision: int) -> str | None:
+def _join_sharded_store(state: MachineState, membership: GroupMembership, min_revision: int) -> str | None:
     if state.shards is not None:
         return _reject_unless_retry(state.shards, membership)
-    has_client_keys = next(state.store.iter_rows(FIRST_KEY, None), None) is not None
+    has_client_keys = next(state.store.iter_rows(FIRST_CLIENT_KEY, None), None) is not None
     if has_client_keys:
         return "this cluster has keys: only an empty one can join"
     if rejection := _initialize_group_state(state, membership, LocalShardState()):
         return rejection
     # Drop the cluster's earlier history, which isn't part of the sharded store's history.
-    state.timeline.on_store_joined(state.store.revision)
+    state.timeline.on_sharded_store_joined(state.store.revision)
     state.store.history.compact(state.store.revision)
     _advance_revision_and_lease_ids(state, min_revision)
     return None
@@ -141,7 +148,7 @@ def _take_over_as_home(state: MachineState, home_cluster_id: str, encoded_table:
     if not has_valid_ids or not 0 <= first_sharded_lease_id <= MAX_NATIVE_ID:
         raise ValueError("the shard owner table has invalid ids")
     membership = GroupMembership(
-        name, store_id, group_id, home_cluster_id, GroupStatus.WAITING, first_sharded_lease_id
+        name, store_id, group_id, home_cluster_id, GroupMembershipStatus.WAITING, first_sharded_lease_id
     )
     if state.shards is not None:
         return _reject_unless_retry(state.shards, membership)
@@ -151,7 +158,9 @@ def _take_over_as_home(state: MachineState, home_cluster_id: str, encoded_table:
     if rejection := _initialize_group_state(state, membership, _INITIAL_HOME_SHARD_STATE):
         return rejection
     # Only the other groups' copies of the table have version numbers.
-    state.store.put(TABLE_KEY, table._replace(version=0, accounts_version=0).encode(), content_type=None)
+    state.store.put(
+        OWNER_TABLE_KEY, table._replace(version=0, accounts_version=0).encode(), content_type=None
+    )
     return None
 
 
@@ -199,7 +208,7 @@ def _switch_home_cluster(
 ) -> str | None:
     is_retry = current.home_incarnation == home_cluster_id and current.store_id == step.store_id
     if not is_retry:
-        if current.status is GroupStatus.REPLACED or current.home_incarnation != step.former:
+        if current.status is GroupMembershipStatus.REPLACED or current.home_incarnation != step.former:
             return "another home cluster has claimed the group in the meantime"
         _update_membership(state, current._replace(home_incarnation=home_cluster_id, store_id=step.store_id))
     _advance_revision_and_lease_ids(state, step.revision)
@@ -210,13 +219,13 @@ def _is_step_current(membership: GroupMembership, sender_cluster_id: str, expect
     """Return whether a step is from the current home cluster, and based on the current membership."""
     is_from_home = sender_cluster_id != "" and membership.home_incarnation == sender_cluster_id
     is_unchanged = membership.changed_revision == expected_revision
-    return is_from_home and is_unchanged and membership.status is not GroupStatus.REPLACED
+    return is_from_home and is_unchanged and membership.status is not GroupMembershipStatus.REPLACED
 
 
 def _confirm_group(
     state: MachineState, group: GroupShardState, epochs: Sequence[int], stages: bytes
 ) -> str | None:
-    """Make the group a member, with the shard states that ``owners.plan_shard_confirmation`` assigned.
+    """Make the group a member, with the shard states that ``owners.plan_shard_for_joining_group`` assigned.
 
     ``epochs`` and ``stages`` have one element per shard: the number of its last move, and its ``ShardStage``.
     """
@@ -231,14 +240,14 @@ def _confirm_group(
             LocalShardState(
                 stage,
                 epoch,
-                left_previous_owner_revision=revision,
+                previous_owner_last_revision=revision,
                 arrival_revision=revision,
                 may_have_keys=is_assigned_here or previous.may_have_keys or has_partial_import,
             )
         )
     for shard, shard_state in enumerate(confirmed_shards):
-        group.set_shard(shard, shard_state)
-    _update_membership(state, group.membership._replace(status=GroupStatus.MEMBER))
+        group.set_shard_state(shard, shard_state)
+    _update_membership(state, group.membership._replace(status=GroupMembershipStatus.MEMBER))
     # Restart the countdown of the leases that predate sharding (``NO_SHARD``), and of those in served shards.
     served_shards = [shard for shard in range(SHARDS) if group.served_shard_flags[shard]]
     for shard in (NO_SHARD, *served_shards):
@@ -246,7 +255,7 @@ def _confirm_group(
     return None
 
 
-def _leave_store(state: MachineState, group: GroupShardState) -> str | None:
+def _leave_sharded_store(state: MachineState, group: GroupShardState) -> str | None:
     if group.is_member and any(local.has_complete_copy for local in group.local_shards):
         return "the group has shards"
     # Drop the history. A removed group misses purges, which erase a key's old values, and would expose those
@@ -254,7 +263,7 @@ def _leave_store(state: MachineState, group: GroupShardState) -> str | None:
     if group.is_member:
         state.timeline.start_history_at(state.store.revision)
         state.store.history.compact(state.store.revision)
-    _update_membership(state, group.membership._replace(status=GroupStatus.REMOVED))
+    _update_membership(state, group.membership._replace(status=GroupMembershipStatus.REMOVED))
     return None
 
 

@@ -25,11 +25,11 @@ from raftkv.state_machine.commands.results import (
 from raftkv.state_machine.commands.steps import ShardingStep
 from raftkv.state_machine.engine.sharding import group_membership
 from raftkv.state_machine.engine.shards import (
-    STATE_KEY,
+    GROUP_STATE_KEY,
     GroupShardState,
     LocalShardState,
     ShardStage,
-    apply_move_step,
+    compute_next_shard_state,
 )
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.idempotency.numbered_keys import ClientSessionRecord, unpack_client_session
@@ -42,7 +42,7 @@ from raftkv.state_machine.store.row import check_row, unpack_lease_id
 _CHUNK_NUMBERS_PER_COPY = 1 << 32
 
 
-def execute(state: MachineState, home_cluster_id: str, step: ShardingStep) -> Result:
+def execute_sharding_step(state: MachineState, home_cluster_id: str, step: ShardingStep) -> Result:
     """Execute a step from the home cluster and save the shard state, or reject the step if it is outdated."""
     try:
         result = _dispatch_step(state, home_cluster_id, step)
@@ -50,7 +50,7 @@ def execute(state: MachineState, home_cluster_id: str, step: ShardingStep) -> Re
         return MalformedResult(f"invalid sharding step: {error}")
     succeeded = isinstance(result, EmptyResult)
     if succeeded and state.shards is not None:
-        state.store.put(STATE_KEY, state.shards.encode(), content_type=None)
+        state.store.put(GROUP_STATE_KEY, state.shards.encode(), content_type=None)
         return EmptyResult(state.store.revision)
     return result
 
@@ -66,7 +66,7 @@ def make_chunk_number(copy_id: int, position: int) -> int:
 
 def load_shard_state(state: MachineState) -> None:
     """Read ``state.shards`` from the store, after a snapshot was installed."""
-    item = state.store.get(STATE_KEY)
+    item = state.store.get(GROUP_STATE_KEY)
     state.shards = None if item is None else GroupShardState.decode(item.value, state.store.restored_revision)
     if state.shards is not None:
         state.leases.first_sharded_id = state.shards.first_sharded_lease_id
@@ -77,11 +77,11 @@ def load_shard_state(state: MachineState) -> None:
 
 def _dispatch_step(state: MachineState, home_cluster_id: str, step: ShardingStep) -> Result:
     if isinstance(step, steps.AnyMembershipStep):
-        if rejection_reason := group_membership.execute(state, home_cluster_id, step):
-            return _reject_step(state, rejection_reason)
+        if rejection_reason := group_membership.execute_membership_step(state, home_cluster_id, step):
+            return _make_rejection(state, rejection_reason)
         return EmptyResult(state.store.revision)
-    if state.shards is None or not state.shards.accepts_steps_from(home_cluster_id):
-        return _reject_step(state, "this cluster isn't a member of a store with that home cluster")
+    if state.shards is None or not state.shards.accepts_move_steps_from(home_cluster_id):
+        return _make_rejection(state, "this cluster isn't a member of a store with that home cluster")
     return _execute_move_step(state, state.shards, step)
 
 
@@ -89,18 +89,18 @@ def _execute_move_step(state: MachineState, group: GroupShardState, step: steps.
     if isinstance(step, steps.ImportShardChunk):
         return _import_chunk(state, group, step)
     if isinstance(step, steps.SweepShard):
-        return _sweep_leftovers(state, group, step)
+        return _delete_leftover_shard_data(state, group, step)
     shard = step.shard
     shard_state = group.local_shards[shard]
     last_imported = shard_state.last_chunk_number
     if isinstance(step, steps.ActivateShard) and last_imported != step.pieces:
         # Only a complete copy may be activated.
-        return _reject_step(
+        return _make_rejection(
             state, f"the last imported chunk of shard {shard} is {last_imported}, not {step.pieces}"
         )
-    new_shard_state = apply_move_step(shard_state, type(step), step.epoch)
+    new_shard_state = compute_next_shard_state(shard_state, type(step), step.epoch)
     if new_shard_state is None:
-        return _reject_step(
+        return _make_rejection(
             state,
             f"{step.op} of move {step.epoch} isn't allowed: "
             f"shard {shard} is {shard_state.stage.name} in move {shard_state.epoch}",
@@ -120,7 +120,7 @@ def _execute_move_step(state: MachineState, group: GroupShardState, step: steps.
             pass
         case _:
             assert_never(step)
-    group.set_shard(shard, new_shard_state)
+    group.set_shard_state(shard, new_shard_state)
     return EmptyResult(state.store.revision)
 
 
@@ -135,7 +135,7 @@ def _activate_shard(
     clock_difference_ms = state.time_ms - step.frozen_ms
     state.leases.resume_shard(step.shard, clock_difference_ms)
     return shard_state._replace(
-        left_previous_owner_revision=step.frozen_at, arrival_revision=state.store.revision
+        previous_owner_last_revision=step.frozen_at, arrival_revision=state.store.revision
     )
 
 
@@ -144,14 +144,14 @@ def _import_chunk(state: MachineState, group: GroupShardState, chunk: steps.Impo
     shard = chunk.shard
     number = chunk.number
     shard_state = group.local_shards[chunk.shard]
-    if not _expects_chunk(shard_state, chunk):
-        return _reject_step(state, f"shard {shard} doesn't expect chunk {number} of move {chunk.epoch}")
-    _check_chunk(group, chunk)
+    if not _is_next_expected_chunk(shard_state, chunk):
+        return _make_rejection(state, f"shard {shard} doesn't expect chunk {number} of move {chunk.epoch}")
+    _validate_chunk(group, chunk)
 
     # Decoding can fail, so it precedes all changes. The retention period restarts for client sessions,
     # whereas results under user-supplied idempotency keys keep their age.
     client_sessions = [
-        _with_timestamps_reset(unpack_client_session(packed_session), state.time_ms)
+        _copy_session_with_timestamp(unpack_client_session(packed_session), state.time_ms)
         for packed_session in chunk.clients
     ]
     stored_results = [
@@ -163,8 +163,8 @@ def _import_chunk(state: MachineState, group: GroupShardState, chunk: steps.Impo
     for idempotency_key, result in stored_results:
         state.idempotency_keys.import_result(idempotency_key, result)
     for session in client_sessions:
-        state.numbered_keys.merge_session(session)
-    group.set_shard(shard, shard_state._replace(last_chunk_number=number))
+        state.client_sessions.merge_session(session)
+    group.set_shard_state(shard, shard_state._replace(last_chunk_number=number))
     return EmptyResult(state.store.revision)
 
 
@@ -184,7 +184,7 @@ def _import_leases_and_rows(state: MachineState, chunk: steps.ImportShardChunk) 
     state.store.import_rows(chunk.rows or ())
 
 
-def _expects_chunk(shard_state: LocalShardState, chunk: steps.ImportShardChunk) -> bool:
+def _is_next_expected_chunk(shard_state: LocalShardState, chunk: steps.ImportShardChunk) -> bool:
     """Return whether the target is ready for the chunk's move, and the chunk is the next in sequence."""
     if shard_state.stage is not ShardStage.STAGING or shard_state.epoch != chunk.epoch:
         return False
@@ -197,7 +197,7 @@ def _expects_chunk(shard_state: LocalShardState, chunk: steps.ImportShardChunk) 
     return position_in_copy == 1
 
 
-def _check_chunk(group: GroupShardState, chunk: steps.ImportShardChunk) -> None:
+def _validate_chunk(group: GroupShardState, chunk: steps.ImportShardChunk) -> None:
     """Raise ValueError if the chunk has invalid rows or leases, which would make snapshots unreadable."""
     lease_ids = {lease_id for lease_id, _ttl_ms, _expires_at_ms, _origin in chunk.leases}
     if any(group.shard_of_lease(lease_id) != chunk.shard for lease_id in lease_ids):
@@ -211,7 +211,9 @@ def _check_chunk(group: GroupShardState, chunk: steps.ImportShardChunk) -> None:
                 raise ValueError("a key's lease is missing from the chunk")
 
 
-def _sweep_leftovers(state: MachineState, group: GroupShardState, step: steps.SweepShard) -> Result:
+def _delete_leftover_shard_data(
+    state: MachineState, group: GroupShardState, step: steps.SweepShard
+) -> Result:
     """Delete a batch of the rows that a finished or aborted move has left behind.
 
     Once all rows are gone, a step without keys deletes the leftover leases.
@@ -220,7 +222,7 @@ def _sweep_leftovers(state: MachineState, group: GroupShardState, step: steps.Sw
     shard_state = group.local_shards[shard]
     has_leftovers = shard_state.may_have_keys and not shard_state.has_complete_copy
     if shard_state.epoch != step.epoch or not has_leftovers:
-        return _reject_step(state, f"shard {shard} has no rows to sweep in move {step.epoch}")
+        return _make_rejection(state, f"shard {shard} has no rows to sweep in move {step.epoch}")
     if any(shard_of_stored_key(key) != shard for key in step.keys):
         raise ValueError("a key belongs to another shard")
     if step.keys:
@@ -235,15 +237,15 @@ def _sweep_leftovers(state: MachineState, group: GroupShardState, step: steps.Sw
         state.leases.remove(lease_id)
     # If leases remain, ``may_have_keys`` stays set, so that this step is repeated.
     if len(leftover_leases) <= steps.MAX_SWEEP_ITEMS:
-        group.set_shard(shard, shard_state._replace(may_have_keys=False, last_chunk_number=0))
+        group.set_shard_state(shard, shard_state._replace(may_have_keys=False, last_chunk_number=0))
     return EmptyResult(state.store.revision)
 
 
-def _with_timestamps_reset(session: ClientSessionRecord, time_ms: int) -> ClientSessionRecord:
+def _copy_session_with_timestamp(session: ClientSessionRecord, time_ms: int) -> ClientSessionRecord:
     """Return a client's session with the source's timestamps replaced by this group's ``time_ms``."""
     results = tuple((seq, stored._replace(time_ms=time_ms)) for seq, stored in session.results)
     return session._replace(last_used_at_ms=time_ms, results=results)
 
 
-def _reject_step(state: MachineState, detail: str) -> RejectedResult:
+def _make_rejection(state: MachineState, detail: str) -> RejectedResult:
     return RejectedResult(RejectionCode.WRONG_STEP, detail, state.store.revision)

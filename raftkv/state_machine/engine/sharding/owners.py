@@ -24,7 +24,7 @@ from raftkv.state_machine.engine.shards import LocalShardState, ShardStage
 from raftkv.state_machine.store.ring import SHARDS
 
 # The home cluster stores its table under this key, and the other groups store their copies.
-TABLE_KEY = b"\x00shards/table"
+OWNER_TABLE_KEY = b"\x00shards/table"
 
 # The epoch of a shard that has never moved.
 FIRST_EPOCH = 1
@@ -32,7 +32,7 @@ FIRST_EPOCH = 1
 _NO_GROUP = ""
 
 
-class ShardOwner(NamedTuple):
+class ShardOwnership(NamedTuple):
     """A shard's entry in the owner table: the group that owns it, and the state of its move."""
 
     group: str
@@ -96,7 +96,7 @@ class ShardOwnerTable(NamedTuple):
     home: str
     groups: Mapping[str, GroupEntry]
     # Indexed by shard.
-    owners: Sequence[ShardOwner]
+    owners: Sequence[ShardOwnership]
     store_id: str = ""
     # Lease ids from this value onward encode their shard. Lower ids predate sharding.
     first_sharded_lease_id: int = 0
@@ -113,7 +113,7 @@ class ShardOwnerTable(NamedTuple):
     history_lost_timeline_ms: int = 0  # On the clock of the home cluster's ``Timeline``.
 
     @property
-    def home_incarnation(self) -> str:
+    def home_cluster_id(self) -> str:
         """The id of the home cluster that wrote this table."""
         return self.groups[self.home].cluster_id
 
@@ -155,12 +155,14 @@ class ShardOwnerTable(NamedTuple):
         names[None] = _NO_GROUP
         groups = {name: GroupEntry(*fields) for name, *fields in encoded_groups}
         owners = [
-            ShardOwner(names[group], epoch, names[target], is_aborting, names[former], names[desired], reason)
+            ShardOwnership(
+                names[group], epoch, names[target], is_aborting, names[former], names[desired], reason
+            )
             for group, epoch, target, is_aborting, former, desired, reason in encoded_owners
         ]
         return ShardOwnerTable(home, groups, owners, *metadata)
 
-    def involved_groups(self) -> set[str]:
+    def referenced_group_names(self) -> set[str]:
         """Return the names of the groups that own a shard or take part in a move, and maybe ``_NO_GROUP``."""
         return {
             name
@@ -175,12 +177,12 @@ class ShardOwnerTable(NamedTuple):
             return self
         return self._replace(groups={**self.groups, name: self.groups[name]._replace(urls=tuple(urls))})
 
-    def with_owners(self, changed: Mapping[int, ShardOwner]) -> ShardOwnerTable:
+    def with_owners(self, changed: Mapping[int, ShardOwnership]) -> ShardOwnerTable:
         return self._replace(owners=[changed.get(shard, self.owners[shard]) for shard in range(SHARDS)])
 
 
-class SendStepAction(NamedTuple):
-    """A step to send to ``group``, such as ``FreezeShard``. Its epoch is that of the ``ShardOwner``."""
+class SendMoveStep(NamedTuple):
+    """A step to send to ``group``, such as ``FreezeShard``. Its epoch is that of the ``ShardOwnership``."""
 
     group: str
     step_type: type[steps.MoveStep]
@@ -190,9 +192,9 @@ def _is_at_stage(shard_state: LocalShardState, stage: ShardStage, epoch: int) ->
     return shard_state.stage is stage and shard_state.epoch == epoch
 
 
-def next_action(
-    ownership: ShardOwner, get_state_in_group: Callable[[str], LocalShardState]
-) -> SendStepAction | ShardOwner | None:
+def plan_next_move_action(
+    ownership: ShardOwnership, get_state_in_group: Callable[[str], LocalShardState]
+) -> SendMoveStep | ShardOwnership | None:
     """Return a step to send to a group, a new table entry to store, or None if the move is finished.
 
     The caller performs the action and calls again. It needs no state of its own, so two callers can safely
@@ -205,17 +207,17 @@ def next_action(
     if not target:
         if not ownership.former_group:
             return None
-        return _next_cleanup_action(ownership, get_state_in_group(ownership.former_group))
+        return _plan_next_cleanup_action(ownership, get_state_in_group(ownership.former_group))
     target_state = get_state_in_group(target)
     source_state = get_state_in_group(source)
     if _is_at_stage(target_state, ShardStage.SERVING, epoch):
         # The move has succeeded.
-        return ShardOwner(target, epoch, former_group=source, desired_group=ownership.desired_group)
+        return ShardOwnership(target, epoch, former_group=source, desired_group=ownership.desired_group)
     if _is_at_stage(target_state, ShardStage.REFUSED, epoch):
         # The move was aborted. Once the source serves the shard again, record that in the table.
         if not _is_at_stage(source_state, ShardStage.SERVING, epoch):
-            return SendStepAction(source, steps.UnfreezeShard)
-        return ShardOwner(
+            return SendMoveStep(source, steps.UnfreezeShard)
+        return ShardOwnership(
             source,
             epoch,
             former_group=target,
@@ -223,30 +225,32 @@ def next_action(
             rejection_reason=ownership.rejection_reason,
         )
     if ownership.is_aborting:
-        return SendStepAction(target, steps.AbortMove)
+        return SendMoveStep(target, steps.AbortMove)
     if target_state.epoch != epoch:
-        return SendStepAction(target, steps.PrepareShard)
+        return SendMoveStep(target, steps.PrepareShard)
     if target_state.may_have_keys:
         # Leftovers from an earlier move must be deleted before the copy starts.
-        return SendStepAction(target, steps.SweepShard)
+        return SendMoveStep(target, steps.SweepShard)
     if not _is_at_stage(source_state, ShardStage.FROZEN, epoch):
-        return SendStepAction(source, steps.FreezeShard)
-    return SendStepAction(target, steps.ActivateShard)
+        return SendMoveStep(source, steps.FreezeShard)
+    return SendMoveStep(target, steps.ActivateShard)
 
 
-def _next_cleanup_action(ownership: ShardOwner, former_state: LocalShardState) -> SendStepAction | ShardOwner:
+def _plan_next_cleanup_action(
+    ownership: ShardOwnership, former_state: LocalShardState
+) -> SendMoveStep | ShardOwnership:
     """Return the next action for removing the shard's leftover data from its former group."""
     if former_state.stage is ShardStage.FROZEN and former_state.epoch <= ownership.epoch:
-        return SendStepAction(ownership.former_group, steps.DropShard)
+        return SendMoveStep(ownership.former_group, steps.DropShard)
     # A home cluster that has since been replaced may have left a copy unfinished.
     if former_state.stage is ShardStage.STAGING and former_state.epoch <= ownership.epoch:
-        return SendStepAction(ownership.former_group, steps.AbortMove)
+        return SendMoveStep(ownership.former_group, steps.AbortMove)
     if former_state.may_have_keys and former_state.stage not in (ShardStage.FROZEN, ShardStage.SERVING):
-        return SendStepAction(ownership.former_group, steps.SweepShard)
+        return SendMoveStep(ownership.former_group, steps.SweepShard)
     return ownership._replace(former_group=_NO_GROUP)
 
 
-def has_leftover_data(ownership: ShardOwner, shard_state: LocalShardState) -> bool:
+def has_leftover_data(ownership: ShardOwnership, shard_state: LocalShardState) -> bool:
     """Return whether a non-owner group has leftover shard data to delete, for example after a restore."""
     match shard_state.stage:
         case ShardStage.FROZEN | ShardStage.STAGING:
@@ -255,9 +259,9 @@ def has_leftover_data(ownership: ShardOwner, shard_state: LocalShardState) -> bo
             return shard_state.may_have_keys and shard_state.stage is not ShardStage.SERVING
 
 
-def plan_shard_confirmation(
-    ownership: ShardOwner, group: str, shard_state: LocalShardState
-) -> tuple[ShardStage, ShardOwner]:
+def plan_shard_for_joining_group(
+    ownership: ShardOwnership, group: str, shard_state: LocalShardState
+) -> tuple[ShardStage, ShardOwnership]:
     """Return a shard's stage in a new or restored ``group`` that joins the store, and its new table entry.
 
     The caller must store the entry before it lets the group serve. ``shard_state`` may come from a backup.
@@ -282,12 +286,12 @@ class _ShardCopyRank(NamedTuple):
     is_serving: bool
 
 
-def recover_owner(
-    old_ownership: ShardOwner,
+def recover_ownership_after_restore(
+    old_ownership: ShardOwnership,
     home_group: str,
     state_by_group: Mapping[str, LocalShardState],
     unrestored_groups: Collection[str],
-) -> ShardOwner:
+) -> ShardOwnership:
     """Determine a shard's owner from its state in every group, after the home cluster was restored.
 
     An unrestored group that serves the shard keeps it. Failing that, the group that had it most recently
@@ -305,23 +309,23 @@ def recover_owner(
         was_owner_restored = (
             old_ownership.group in state_by_group and old_ownership.group not in unrestored_groups
         )
-        return ShardOwner(old_ownership.group if was_owner_restored else home_group, highest_epoch)
+        return ShardOwnership(old_ownership.group if was_owner_restored else home_group, highest_epoch)
     best_group = groups_by_rank[max(groups_by_rank)]
     # To get a frozen shard unfrozen, record a fictitious move to the home cluster that is being aborted.
     if best_group in unrestored_groups and state_by_group[best_group].stage is ShardStage.FROZEN:
-        return ShardOwner(
+        return ShardOwnership(
             best_group, state_by_group[best_group].epoch, target_group=home_group, is_aborting=True
         )
     # Keep the highest epoch, because a group only accepts moves with a higher epoch than its last move.
-    return ShardOwner(best_group, highest_epoch)
+    return ShardOwnership(best_group, highest_epoch)
 
 
-def maybe_start_move(ownership: ShardOwner) -> ShardOwner:
+def with_pending_move_started(ownership: ShardOwnership) -> ShardOwnership:
     """Return the entry with a move to its desired group started, or unchanged if no move can start now."""
     is_busy = ownership.target_group or ownership.former_group
     if is_busy or ownership.desired_group in (_NO_GROUP, ownership.group):
         return ownership
-    return ShardOwner(
+    return ShardOwnership(
         ownership.group,
         ownership.epoch + 1,
         target_group=ownership.desired_group,

@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 
 from raftkv.database import large_requests
-from raftkv.database.fingerprint import compute_fingerprint
+from raftkv.database.fingerprint import compute_request_fingerprint
 from raftkv.database.locks import AcquireRequest
 from raftkv.state_machine.commands.commands import BatchCommand
 from raftkv.state_machine.commands.operations import Increment
 from raftkv.state_machine.engine import txn
 from raftkv.state_machine.idempotency import keys as idempotency_keys
 from raftkv.state_machine.idempotency import numbered_keys as idempotency_numbers
-from raftkv.state_machine.idempotency.numbered_keys import format_numbered_key
+from raftkv.state_machine.idempotency.numbered_keys import format_sequenced_key
 from raftkv.state_machine.store.locks import LOCK, LockId, LockQueue
 from tests.support.api.accounts import ROOT_TOKEN, create_accounts
 from tests.support.api.groups import KEY, Groups
@@ -25,7 +25,7 @@ from tests.support.state_machine.driven import restored
 from tests.support.state_machine.encoded import encode_batch_of, encode_increment
 from tests.support.virtual_time import MemoryLoop
 
-KEYS = ["payment", format_numbered_key("0" * 32, 1, 1), format_numbered_key("0" * 32, 5_000, 1)]
+KEYS = ["payment", format_sequenced_key("0" * 32, 1, 1), format_sequenced_key("0" * 32, 5_000, 1)]
 
 
 def counting(others: int) -> dict[str, Any]:
@@ -87,7 +87,7 @@ def test_a_retry_completes_a_batch_that_was_applied_in_part(groups: Groups, key:
         BatchCommand([Increment(done.encode(), 1)]),
         deadline=float("inf"),
         idempotency_key=key,
-        fingerprint=compute_fingerprint(whole),
+        fingerprint=compute_request_fingerprint(whole),
     )
     groups.home.run(part)
     for owner in ("g2", "g1"):
