@@ -109,7 +109,7 @@ class ArchiveErrorGuard:
         logger.warning(
             "The archive was blocked for too long: dropping its pending changes", reason=self.blocked_reason
         )
-        cause = LossCause.SPACE if self.blocked_reason == sqlite.NO_SPACE else LossCause.BLOCKED
+        cause = LossCause.NO_SPACE if self.blocked_reason == sqlite.NO_SPACE else LossCause.WRITES_BLOCKED
         events = [event for event in pending.events if type(event) is not ChangeEvent]
         events_with_gap = [*events, skip_event._replace(cause=cause)]
         self._pending_batch = FlushBatch(
@@ -156,7 +156,7 @@ class ArchiveErrorGuard:
                 reason=repr(error),
             )
         self.corruption_count += 1
-        self._erase_file(LossCause.DAMAGE)
+        self._erase_file(LossCause.CORRUPTION)
 
     def _record_unknown_error(self, error: Exception) -> str:
         """Record an error that may be a symptom of corruption, and return its description for clients."""
@@ -171,7 +171,7 @@ class ArchiveErrorGuard:
     def erase_to_free_space(self) -> None:
         """Erase the file to free disk space for the Raft log. It is fetched again when space allows."""
         logger.warning("Erasing the archive to free disk space for the log", file=str(self._file.path))
-        self._erase_file(LossCause.SPACE)
+        self._erase_file(LossCause.NO_SPACE)
 
     def _erase_file(self, cause: LossCause) -> None:
         self._erase_cause = cause

@@ -149,19 +149,21 @@ class LossCause(StrEnum):
     """The reason why an archive lacks changes. The values are stored in the archive file."""
 
     # The node is new, installed a snapshot, or has no archive file.
-    MISSED = "missed"
+    NEVER_RECEIVED = "missed"
     # The file was erased because it was corrupt.
-    DAMAGE = "damage"
+    CORRUPTION = "damage"
     # The file was erased because it missed a purge.
-    PURGE = "purge"
+    MISSED_PURGE = "purge"
     # Changes were evicted or dropped, or the file was erased, for lack of space.
-    SPACE = "space"
+    NO_SPACE = "space"
     # Unwritten changes were dropped because writes to the file kept failing, or were too slow.
-    BLOCKED = "blocked"
+    WRITES_BLOCKED = "blocked"
 
 
 class HistoryLoss(NamedTuple):
-    """A record that the archive lacks changes that it should have, none of them newer than ``until_history_ms``."""
+    """A record that the archive lacks changes that it should have, none of them newer than
+    ``until_history_ms``.
+    """
 
     cause: LossCause
     until_history_ms: int
@@ -191,7 +193,7 @@ class RevisionSkipEvent(NamedTuple):
     revision: int
     history_ms: int
     purged_revision: int
-    cause: LossCause = LossCause.MISSED
+    cause: LossCause = LossCause.NEVER_RECEIVED
 
 
 class HistoryResetEvent(NamedTuple):

@@ -96,7 +96,8 @@ class RetryState:
     def record_failure(self, error: RaftkvError) -> float:
         """Record and log the failure, and return the backoff in seconds.
 
-        Background tasks call this instead of ``next_delay_or_raise``, because they have no caller to raise to.
+        Background tasks call this instead of ``next_delay_or_raise``, because they have no caller to raise
+        to.
         """
         self._background_errors[self] = error
         self._consecutive_failures += 1

@@ -28,7 +28,7 @@ def find_incarnation_conflict(
     ``earlier_ids`` maps incarnation numbers before ``claimed`` to their ids, as far as the claimant's data
     directory has retained them (``prune_incarnations``). In the messages, "start N" is incarnation number N.
     """
-    if claimed.directory != last_known.directory:
+    if claimed.directory_id != last_known.directory_id:
         return "another data directory is registered for it"
     if claimed.number < last_known.number:
         return f"older copy of its data directory: start {claimed.number}, but {last_known.number} is known"

@@ -89,7 +89,7 @@ def encode_membership(membership: Membership) -> bytes:
     for node, incarnation in membership.incarnations:
         memory = f" {incarnation.memory_bytes}" if incarnation.memory_bytes else ""
         incarnation_id = incarnation.id or "-"
-        lines.append(f"run {node} {incarnation.directory} {incarnation.number} {incarnation_id}{memory}")
+        lines.append(f"run {node} {incarnation.directory_id} {incarnation.number} {incarnation_id}{memory}")
     if membership.cluster_ids:
         lines.append(" ".join(("cluster", *membership.cluster_ids)))
     return "\n".join(lines).encode()
@@ -230,7 +230,7 @@ class MembershipHistory:
         for start_index, membership in reversed(self._history):
             if node in membership.members:
                 incarnation = membership.get_incarnation(node)
-                if incarnation is not None and incarnation.directory != directory_id:
+                if incarnation is not None and incarnation.directory_id != directory_id:
                     return None
                 join_index = start_index
             elif join_index is not None:

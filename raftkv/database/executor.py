@@ -30,8 +30,8 @@ class CommandExecutor(Protocol):
         """Apply a command, and return the state machine's result, such as a ``PutResult`` for a ``Put``.
 
         ``adds_bytes`` is the size of the keys and values that the command may store; for a ``Put``, it is
-        computed automatically. ``fingerprint`` identifies the request (see ``compute_request_fingerprint``). Pass it
-        if the command is only a part of the request, or differs between retries.
+        computed automatically. ``fingerprint`` identifies the request (see ``compute_request_fingerprint``).
+        Pass it if the command is only a part of the request, or differs between retries.
 
         Raises:
 

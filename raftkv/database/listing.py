@@ -101,8 +101,8 @@ class RangeView:
     ) -> ListingPage:
         """Return up to ``limit`` items and folders (common prefixes, as in S3), or all if it is None.
 
-        ``resume_key`` comes from the previous page. In the range ``[a, z)``, resuming at ``m`` reads ``[m, z)``,
-        or ``[a, m)`` in reverse.
+        ``resume_key`` comes from the previous page. In the range ``[a, z)``, resuming at ``m`` reads ``[m,
+        z)``, or ``[a, m)`` in reverse.
         """
         items: list[tuple[bytes, Item]] = []
         folders: list[bytes] = []

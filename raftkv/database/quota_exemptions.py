@@ -234,7 +234,7 @@ class QuotaExemptionPolicy:
                 waiter_key = command.waiter_prefix + command.waiter
                 claim_bytes = _estimate_row_bytes(max(claim_key, waiter_key, key=len))
 
-                # Without a lease, the job goes to a waiting worker, whose entry is replaced by a copy of it.
+                # Without a lease, a waiting worker gets the job: a copy of the job replaces its entry.
                 job_copy_bytes = 0 if command.lease else MAX_RECEIPT_BYTES
                 return claim_bytes + key_overhead + job_copy_bytes
             case Txn():

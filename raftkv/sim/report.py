@@ -82,9 +82,9 @@ def simulate_seed(
         seed: Determines everything that happens in the run.
         fault_numbers: Which of the scheduled faults to inject, or None for all of them.
         consensus: "raft", "paxos" or "mixed".
-        groups: The number of Raft groups. With more than one, the store is sharded.
-        history: Whether to test the on-disk history of keys, in a ``HistorySimulation``, which chooses its
-            own number of groups. None lets the seed decide.
+        group_count: The number of Raft groups. With more than one, the store is sharded.
+        test_history: Whether to test the on-disk history of keys, in a ``HistorySimulation``, which chooses
+            its own number of groups. None lets the seed decide.
     """
     return run_and_report(_create_simulation(seed, fault_numbers, consensus, group_count, test_history))
 

@@ -113,7 +113,8 @@ class WalWriterThread:
         # The highest log index passed to ``compact_through`` or ``force_discard_through``. When space
         # runs out, the segments up to this index are removed without waiting for the queue.
         self._removable_through_index = Index(0)
-        # Segments up to this index are removed even though no snapshot covers them (``force_discard_through``).
+        # Segments up to this index are removed even though no snapshot covers them
+        # (``force_discard_through``).
         self._discarded_through_index = Index(0)
         # Set by ``limit_appended_bytes``.
         self._max_appended_bytes = float("inf")

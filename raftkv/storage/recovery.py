@@ -73,8 +73,8 @@ class LogTermTracker:
     its first entry.
 
     For example, a boundary at index 10 in term 2, followed by entries 11-14 with the terms 2, 2, 5, 5, is
-    stored as the runs (10, 2) and (13, 5), with entry 14 as the ``last_entry``. A new entry 12 in term 6 replaces
-    entries 12-14, which leaves the runs (10, 2) and (12, 6).
+    stored as the runs (10, 2) and (13, 5), with entry 14 as the ``last_entry``. A new entry 12 in term 6
+    replaces entries 12-14, which leaves the runs (10, 2) and (12, 6).
     """
 
     __slots__ = ("_term_runs", "finalized_index", "last_entry")

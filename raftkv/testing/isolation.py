@@ -2,8 +2,8 @@
 
 Environment variables point new clients at the test's cluster. That alone isn't enough, because a client may
 already exist, or may take its endpoints from the program's settings. An allowlist therefore blocks requests
-to all other endpoints. It is ``allowed_endpoints.allowlist``: comma-separated URLs, or None while isolation is
-off.
+to all other endpoints. It is ``allowed_endpoints.allowlist``: comma-separated URLs, or None while isolation
+is off.
 """
 
 from __future__ import annotations

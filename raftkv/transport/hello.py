@@ -39,7 +39,7 @@ class CloseCode(IntEnum):
     INCOMPATIBLE_VERSION = 4001
     WRONG_CLUSTER = 4002
     # The sender has the same node id as the receiver.
-    OWN_ID = 4003
+    DUPLICATE_NODE_ID = 4003
     # The hello is addressed to a different node.
     WRONG_NODE = 4004
     # The sender isn't among the nodes that the receiver accepts.
@@ -50,7 +50,7 @@ class CloseCode(IntEnum):
     NO_HELLO = 4007
     INTERNAL_ERROR = 4008
     # The node has a member's id, but a different data directory or an outdated copy of the right directory.
-    WRONG_DATA = 4009
+    DATA_DIR_CONFLICT = 4009
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ class KnownPeerState:
         numbers = [
             incarnation.number
             for incarnation in (self.registered_incarnation, self.last_connected_incarnation)
-            if incarnation is not None and incarnation.directory == directory_id
+            if incarnation is not None and incarnation.directory_id == directory_id
         ]
         return max(numbers, default=0)
 
@@ -157,18 +157,18 @@ def _find_identity_rejection(
             CloseCode.WRONG_CLUSTER,
             f"{local_id} belongs to cluster {local_hello.cluster_id}, not {hello.cluster_id}",
         )
-    is_from_this_node = sender == local_id and hello.directory == local_hello.directory
+    is_from_this_node = sender == local_id and hello.directory_id == local_hello.directory_id
     if is_from_this_node and hello.receiver != local_id:
         # This node tried to connect to another member, and reached itself at that member's address.
         intended_peer = hello.receiver
         return CloseReason(
-            CloseCode.OWN_ID,
+            CloseCode.DUPLICATE_NODE_ID,
             f"{local_id} has the address of the member {intended_peer}. If it replaces {intended_peer}, run: "
             f"raftkv member remove {intended_peer}",
         )
     if sender == local_id:
         return CloseReason(
-            CloseCode.OWN_ID,
+            CloseCode.DUPLICATE_NODE_ID,
             f"{local_id} is this node's own id: two nodes have it, or it connected to itself",
         )
     if hello.receiver != local_id:
@@ -183,15 +183,17 @@ def _find_incarnation_rejection(
 ) -> CloseReason | None:
     """Check that the sender hasn't restarted since its hello, and that it runs on the right data."""
     sender = hello.node_id
-    highest_number_before = known_before.highest_incarnation_number(hello.directory)
-    highest_number_now = known_now.highest_incarnation_number(hello.directory)
-    restarted_during_handshake = highest_number_before <= hello.incarnation < highest_number_now
+    highest_number_before = known_before.highest_incarnation_number(hello.directory_id)
+    highest_number_now = known_now.highest_incarnation_number(hello.directory_id)
+    restarted_during_handshake = highest_number_before <= hello.incarnation_number < highest_number_now
     if restarted_during_handshake:
         # The sending process has probably exited. Use a code that permits a retry: if it is still running,
         # its next hello reaches the check below.
         return CloseReason(CloseCode.STOPPING, f"this hello is outdated: {sender} has restarted since")
     if reason := _find_data_dir_conflict(hello, known_now, known_before):
-        return CloseReason(CloseCode.WRONG_DATA, format_data_dir_rejection_prefix(local_id, sender) + reason)
+        return CloseReason(
+            CloseCode.DATA_DIR_CONFLICT, format_data_dir_rejection_prefix(local_id, sender) + reason
+        )
     return None
 
 
@@ -206,7 +208,7 @@ def _find_data_dir_conflict(
     """Return why the sender's data directory may lack votes or entries of the member with its id, or None."""
     registered = known_now.registered_incarnation
     last_connected = known_now.last_connected_incarnation
-    incarnation_ids = dict(hello.runs)
+    incarnation_ids = dict(hello.recent_incarnations)
 
     # The sender must be the registered incarnation, or a later start from the same data.
     if registered is not None:
@@ -215,7 +217,7 @@ def _find_data_dir_conflict(
             return reason
 
     # The remaining checks compare with an earlier connection from the same data directory.
-    if last_connected is None or last_connected.directory != hello.directory:
+    if last_connected is None or last_connected.directory_id != hello.directory_id:
         return None
 
     # The sender must still have the entries that it has acknowledged.

@@ -27,7 +27,10 @@ def _nothing(*_: object) -> None:
 
 def _pinned_to_own_revisions(pages: Sequence[reading.HistoryPage]) -> tuple[PointInTime, ...]:
     return attach_history_positions(
-        [replace(page, pins=[HistoryPosition(each) for each in page.revisions]) for page in pages]
+        [
+            replace(page, history_positions=[HistoryPosition(each) for each in page.revisions])
+            for page in pages
+        ]
     )
 
 
@@ -62,9 +65,12 @@ def _unpinned_after_a_return(
     self: reading.HistoryReader, moment: PointInTime, wall_ms: int, now_ms: int
 ) -> HistoryPosition:
     has_returned = not (
-        self._machine.timeline.covers_entire_past or self._shard_locator.identity.incarnation in moment.pins
+        self._machine.timeline.covers_entire_past
+        or self._shard_locator.identity.cluster_id in moment.pinned_positions
     )
-    return _PIN_OF_TIME(self, replace(moment, pins={}) if has_returned else moment, wall_ms, now_ms)
+    return _PIN_OF_TIME(
+        self, replace(moment, pinned_positions={}) if has_returned else moment, wall_ms, now_ms
+    )
 
 
 ALL = (

@@ -74,7 +74,7 @@ def _any_checksum(own: InitialMember, answers: Mapping[NodeId, InitialMember | s
 
 def _by_number_alone(known: Incarnation, claimed: Incarnation, *earlier: Mapping[int, str]) -> str:
     """Two starts of a directory with the same number count as one."""
-    if (known.directory, known.number) == (claimed.directory, claimed.number):
+    if (known.directory_id, known.number) == (claimed.directory_id, claimed.number):
         return ""
     return find_incarnation_conflict(known, claimed, *earlier)
 

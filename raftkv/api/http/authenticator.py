@@ -43,7 +43,7 @@ _MAX_CACHED_CREDENTIALS = 10_000
 # that is illegal in headers, so that a forged header can't match them.
 _COMMON_NAME_CACHE_PREFIX = "\0"
 _NODE_CERTIFICATE_CACHE_KEY = "\0\0"
-_ETCD_TOKEN_CACHE_PREFIX = "\n"
+_ETCD_CACHE_KEY_PREFIX = "\n"
 
 
 class RequestAuthenticator:
@@ -239,7 +239,7 @@ class RequestAuthenticator:
             await self.database.accounts.catch_up(deadline)
             if not login_tokens.validate_and_touch_token(token):
                 raise Unauthenticated("the token is unknown, or has expired")
-        cache_key = _ETCD_TOKEN_CACHE_PREFIX + token
+        cache_key = _ETCD_CACHE_KEY_PREFIX + token
         database = self._user_view_cache.get(cache_key)
         if database is None:
             session = (

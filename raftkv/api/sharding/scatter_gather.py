@@ -43,9 +43,9 @@ async def gather_from_groups(
 
     For a forwarded request, only the local part is returned.
 
-    ``read_local`` reads the local part, and is called after ``Request.wait_for_fresh_state``. ``parse_remote``
-    extracts the part from another group's response. Raises the errors of both callbacks, the errors that
-    other groups respond with, and ``NoQuorum``.
+    ``read_local`` reads the local part, and is called after ``Request.wait_for_fresh_state``.
+    ``parse_remote`` extracts the part from another group's response. Raises the errors of both callbacks, the
+    errors that other groups respond with, and ``NoQuorum``.
     """
     # ``shards`` is None if the store isn't sharded.
     shards_before = request.database.sharding.local_shard_state

@@ -164,14 +164,14 @@ def _merge_into_one_segment(
 ) -> None:
     """Write the batch's entries as one segment, and then delete the original segments."""
     decoded_segments = list(read_segments(bucket, chain, batch))
-    preceding_entry = decoded_segments[0].previous
+    preceding_entry = decoded_segments[0].previous_position
     entries: list[Entry] = []
     for decoded in decoded_segments:
         # Segments may overlap, so skip the entries that are already collected.
         last_collected_index = preceding_entry.index + len(entries)
-        overlap_count = last_collected_index - decoded.previous.index
+        overlap_count = last_collected_index - decoded.previous_position.index
         entries += decoded.entries[overlap_count:]
-    feature_level = max(decoded.level for decoded in decoded_segments)
+    feature_level = max(decoded.feature_level for decoded in decoded_segments)
     until_ms = max(segment.until_ms for segment in batch)
     since_ms = min(segment.since_ms for segment in batch)
     merged_segment = LogExcerpt(preceding_entry, tuple(entries), feature_level, until_ms)

@@ -225,7 +225,7 @@ class ClusterCopier:
             return True
         except ValueError as error:
             raise BackupError(f"the node's response can't be decoded: {error}") from error
-        if excerpt.previous != last_copied:
+        if excerpt.previous_position != last_copied:
             raise BackupDivergedError(
                 f"entry {last_copied.index} of cluster {self._chain_for_object_names.cluster_id} differs "
                 f"from the one in {self._bucket.url}. Were its disks rolled back? Keep this backup, and "

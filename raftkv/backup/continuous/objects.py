@@ -27,7 +27,9 @@ _READER_THREADS = 8
 
 def write_segment(bucket: BackupBucket, chain: BackupChain, excerpt: LogExcerpt, since_ms: int) -> None:
     """Store ``excerpt`` as a segment. ``since_ms`` is a time by which all earlier entries were committed."""
-    segment = LogSegmentInfo(excerpt.previous.index, excerpt.last_position.index, since_ms, excerpt.until_ms)
+    segment = LogSegmentInfo(
+        excerpt.previous_position.index, excerpt.last_position.index, since_ms, excerpt.until_ms
+    )
     bucket.create(chain.segment_name(segment), excerpt.encode())
 
 

@@ -399,7 +399,7 @@ class _BackupReplayer:
         """Yield each entry in ``(after_index, last_index]`` once, even if the segments overlap."""
         last_yielded_index = after_index
         for decoded_segment in read_segments(self._bucket, chain, segments):
-            if decoded_segment.level > FEATURE_LEVEL:
+            if decoded_segment.feature_level > FEATURE_LEVEL:
                 raise BackupError(f"{self._bucket.url} is from a later release of raftkv. Use that release")
             for entry in decoded_segment.entries:
                 if last_yielded_index < entry.index <= last_index:

@@ -463,7 +463,8 @@ def supervise_command(
         time_limit_s: How long the command may run before it is stopped.
         lease: ``(ttl_s, lease_deadline_s)`` of the lease that the command depends on, if any. Report renewals
             with ``SupervisedCommand.set_lease_deadline``.
-        stop_taking_jobs: For a queue or cron job: called from a signal handler when this process is asked to stop. If
+        stop_taking_jobs: For a queue or cron job: called from a signal handler when this process is asked to
+        stop. If
             given, the first SIGTERM is forwarded only after the grace period, so that the job can finish.
         stdin: The command's input, or None to inherit this process's.
     """

@@ -153,6 +153,7 @@ class AsyncWatch:
         if (first_batch := self._prefetched_batch) is not None:
             self._prefetched_batch = None
             yield first_batch
+            del first_batch  # Don't keep its values in memory for the rest of the watch.
         async with aclosing(self._batches_from_stream):
             async for batch in self._batches_from_stream:
                 yield batch

@@ -385,8 +385,8 @@ class StoppableActivity:
             await self.changed.wait_until(lambda: work.is_monitoring_done)
 
     def _arm_watchdog(self, work: _MonitoredWork) -> None:
-        # Publish the work before reading ``_watchdog_wakes_at_s``. Then either the watchdog sees the new work,
-        # or this method sees the watchdog's wake-up time.
+        # Publish the work before reading ``_watchdog_wakes_at_s``. Then either the watchdog sees the new
+        # work, or this method sees the watchdog's wake-up time.
         self._latest_work = work
         watchdog = self._watchdog_task
         # A watchdog from before a fork, or from an earlier event loop, must be replaced too.

@@ -124,7 +124,9 @@ class PeriodicScheduler:
         await self._scan_notifier.wait_until(lambda: self._is_early_scan_needed, max(0.0, scan_at_s - now_s))
 
     def _dispatch_due_tasks(self) -> None:
-        """Rebuild ``_due_steps_by_pool``, and start a worker thread for each due step, up to each pool's limit."""
+        """Rebuild ``_due_steps_by_pool``, and start a worker thread for each due step, up to each pool's
+        limit.
+        """
         now_s = time_since_boot_s()
         due_steps = [step for step in self._next_steps.copy().values() if step.due_at_s <= now_s]
         due_steps.sort(key=lambda step: (step.overdue_at_s, step.due_at_s), reverse=True)

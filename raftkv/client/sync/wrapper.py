@@ -36,7 +36,9 @@ class BlockingWrapper(Generic[A_co]):
 
     @property
     def _inner(self) -> A_co:
-        """The wrapped object, after a fork check. Use ``_inner_without_fork_check`` only for fork-safe operations."""
+        """The wrapped object, after a fork check. Use ``_inner_without_fork_check`` only for fork-safe
+        operations.
+        """
         self._raise_if_forked()
         return self._inner_without_fork_check
 

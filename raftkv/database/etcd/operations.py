@@ -249,7 +249,9 @@ class EtcdOperations:
         )
 
     def get_changes_at_compact_revision(self, start: bytes, end: bytes | None) -> list[Change] | None:
-        """Return a range's changes at ``last_requested_compact_revision``, or None if this node doesn't have them."""
+        """Return a range's changes at ``last_requested_compact_revision``, or None if this node doesn't have
+        them.
+        """
         if self._session is not None:
             self._session.require_range(Action.WATCH, start, end)
         history = self._machine.store.history

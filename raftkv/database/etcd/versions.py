@@ -3,7 +3,8 @@
 etcd keeps each key's row (value and metadata) as of the last compaction, and every later change. For example,
 if a key was written at revisions 3, 7 and 12, and the store was compacted at 10, versions 7 and 12 remain.
 
-Versions are ordered by revision, then by sub-revision. Internal keys (below ``FIRST_CLIENT_KEY``) are omitted.
+Versions are ordered by revision, then by sub-revision. Internal keys (below ``FIRST_CLIENT_KEY``) are
+omitted.
 """
 
 from __future__ import annotations

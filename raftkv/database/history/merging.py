@@ -70,15 +70,17 @@ def attach_history_positions(pages: Sequence[HistoryPage]) -> tuple[PointInTime,
     """
     first_page = pages[0]
     cluster_ids = {page.cluster_id for page in pages}
-    if not all(cluster_ids.issuperset(point.pins) for point in first_page.moments):
+    if not all(cluster_ids.issuperset(point.pinned_positions) for point in first_page.points_in_time):
         raise make_store_mismatch_error()
     pinned = []
-    for index, point in enumerate(first_page.moments):
+    for index, point in enumerate(first_page.points_in_time):
         if point.revision is not None:
             pinned.append(point)
         else:
             wall_ms = first_page.now_ms if point.wall_ms is None else point.wall_ms
-            pinned.append(PointInTime(wall_ms, {page.cluster_id: page.pins[index] for page in pages}))
+            pinned.append(
+                PointInTime(wall_ms, {page.cluster_id: page.history_positions[index] for page in pages})
+            )
     return tuple(pinned)
 
 
@@ -89,7 +91,7 @@ def merge_key_states(
 
     Return the states in key order, and the key at which the range continues (None at its end).
     """
-    current_rows = {key: row for page in pages for key, row in page.rows}
+    current_rows = {key: row for page in pages for key, row in page.current_rows}
     past_ranges = _merge_historical_ranges(pages)
     evicted_prefixes = sorted(
         gap for past_range in past_ranges for gap in past_range.gaps if not gap.is_leased_only
@@ -125,7 +127,7 @@ def _find_next_page_key(
     pages: Sequence[HistoryPage], evicted_prefixes: Sequence[RangeGap], end: bytes | None, *, reverse: bool
 ) -> bytes | None:
     """Return the key at which the shortest page ends, or None if nothing remains to be read."""
-    page_ends = [page.rest for page in pages if page.rest is not None]
+    page_ends = [page.next_page_key for page in pages if page.next_page_key is not None]
     if not page_ends:
         return None
     if reverse:
@@ -142,8 +144,8 @@ def _find_next_page_key(
 
 def _merge_historical_ranges(pages: Sequence[HistoryPage]) -> list[_MergedHistoricalRange]:
     """Combine the groups' ranges into one per point in time or, in a query for deleted keys, a single one."""
-    lists_deletions = not pages[0].moments
-    ranges_by_group = [page.formers for page in pages]
+    lists_deletions = not pages[0].points_in_time
+    ranges_by_group = [page.past_ranges for page in pages]
     ranges_by_time = zip(*ranges_by_group, strict=True)
     past_ranges = [
         _MergedHistoricalRange.from_ranges(ranges, lists_deletions=lists_deletions)
@@ -162,9 +164,9 @@ def _drop_possibly_superseded_deletions(
     A key whose shard has moved may have been recreated and deleted again in another group. That can only be
     ruled out for the period that every group's history covers.
     """
-    complete_since_ms = max(page.since_ms for page in pages)
+    complete_since_ms = max(page.deletions_complete_since_ms for page in pages)
     # A shard's epoch rises when it moves. There are no epochs if the store isn't sharded.
-    epochs_by_group = [page.epochs for page in pages]
+    epochs_by_group = [page.shard_epochs for page in pages]
     latest_epochs = [max(epochs) for epochs in zip(*epochs_by_group, strict=True)]
     for key, deletion in list(deletions.items()):
         has_moved = bool(latest_epochs) and latest_epochs[shard_of_key(key)] > FIRST_EPOCH
@@ -246,7 +248,7 @@ def merge_versions(
     """
     records, has_older_records = _merge_change_records(group_changes)
     # Walk backwards from the current row: each record yields the row before it. None means an absent key.
-    row = next((changes.row for changes in group_changes if changes.row is not None), None)
+    row = next((changes.current_row for changes in group_changes if changes.current_row is not None), None)
     if before_revision is not None:
         if not records or records[0].revision != before_revision:
             # The previous page's last version is no longer in the history.

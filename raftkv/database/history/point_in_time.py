@@ -50,7 +50,7 @@ class PointInTime(Struct, frozen=True, array_like=True):
     # The timestamp, in Unix time.
     wall_ms: _Milliseconds | None = None
     # Each group's position, by cluster id.
-    pins: dict[str, HistoryPosition] = {}
+    pinned_positions: dict[str, HistoryPosition] = {}
     # If ``wall_ms`` is also set, it was computed from this age.
     age_ms: _Milliseconds | None = None
     # In a sharded store, a revision only identifies a point in time within one shard.
@@ -87,7 +87,7 @@ class PointInTime(Struct, frozen=True, array_like=True):
         """Encode a revision or a pinned point in time as URL-safe text that contains no dot."""
         if self.revision is not None:
             return str(self.revision)
-        data = msgspec.msgpack.encode((self.wall_ms, self.pins))
+        data = msgspec.msgpack.encode((self.wall_ms, self.pinned_positions))
         return PINNED_TIME_PREFIX + base64.urlsafe_b64encode(data).decode().rstrip("=")
 
     def to_absolute_time(self, now_ms: int) -> PointInTime:
@@ -97,7 +97,11 @@ class PointInTime(Struct, frozen=True, array_like=True):
         """
         if self.age_ms is not None and self.wall_ms is None:
             return PointInTime(wall_ms=max(0, now_ms - self.age_ms), age_ms=self.age_ms)
-        if self.wall_ms is not None and not self.pins and self.wall_ms > now_ms + _MAX_CLOCK_SKEW_MS:
+        if (
+            self.wall_ms is not None
+            and not self.pinned_positions
+            and self.wall_ms > now_ms + _MAX_CLOCK_SKEW_MS
+        ):
             raise BadRequest(
                 f"{format_rfc3339(self.wall_ms)} is in the future: it is {format_rfc3339(now_ms)} now"
             )

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 from raftkv.archive.archive import Archive
 from raftkv.archive.records import ChangeRecord, HistoricalRangePage, KeyGap
@@ -51,7 +51,7 @@ class HistoryPageQuery(Struct, frozen=True, tag="window"):
     start: bytes
     end: bytes | None
     # The points in time to read. If there are none, the query is for deleted keys, and ignores ``reverse``.
-    moments: Annotated[tuple[PointInTime, ...], Meta(max_length=2)]
+    points_in_time: Annotated[tuple[PointInTime, ...], Meta(max_length=2)] = field(name="moments")
     limit: Annotated[int, Meta(ge=1, le=MAX_PAGE_KEYS)]
     reverse: bool = False
     # Whether keys may be omitted if they are the same now and at all requested points in time.
@@ -62,39 +62,41 @@ class HistoryPage(Struct):
     """One group's keys in a range, now and at the requested points in time.
 
     Example: the key ``a`` changed from 1 to 2 a minute ago, and ``b`` is still 5. In the page for an hour
-    ago, ``rows`` has a=2 and b=5, and ``formers[0]`` has only a=1.
+    ago, ``current_rows`` has a=2 and b=5, and ``past_ranges[0]`` has only a=1.
     """
 
     # One byte per shard, nonzero if this group serves the shard. Empty if the store isn't sharded.
-    serving: bytes
+    served_shard_flags: bytes = field(name="serving")
     # For each shard, the epoch (sequence number) of the last move in which this group took part.
-    epochs: list[int]
+    shard_epochs: list[int] = field(name="epochs")
     cluster_id: str
     now_ms: int
     # The requested points in time, with ages converted to timestamps.
-    moments: list[PointInTime]
-    # This group's position for each point in time. Later requests send it back in ``PointInTime.pins``, to
-    # read the same state.
-    pins: list[HistoryPosition]
+    points_in_time: list[PointInTime] = field(name="moments")
+    # This group's position for each point in time. Later requests send it back in
+    # ``PointInTime.pinned_positions``, to read the same state.
+    history_positions: list[HistoryPosition] = field(name="pins")
     # The revision for each point in time, or 0 if this node doesn't know it exactly.
     revisions: list[int]
     # The current (key, row) pairs of the shards that this group serves.
-    rows: list[tuple[bytes, bytes]]
+    current_rows: list[tuple[bytes, bytes]] = field(name="rows")
     # For each point in time, a page with the former rows of the keys that have changed since. In a query for
     # deleted keys, a single page with the last deletions.
-    formers: list[HistoricalRangePage]
-    # The key at which the next page continues, or None on the last page. ``rows`` and ``formers`` are
-    # complete up to this key, and may extend beyond it.
-    rest: bytes | None
+    past_ranges: list[HistoricalRangePage] = field(name="formers")
+    # The key at which the next page continues, or None on the last page. ``current_rows`` and ``past_ranges``
+    # are complete up to this key, and may extend beyond it.
+    next_page_key: bytes | None = field(name="rest")
     # Deletions before this time may be missing. 0 if none are missing.
-    since_ms: int = 0
+    deletions_complete_since_ms: int = field(default=0, name="since_ms")
 
 
 class KeyChangesQuery(Struct, frozen=True, tag="key"):
-    """A query for a key's latest changes up to the revision ``until`` (None for the current revision)."""
+    """A query for a key's latest changes up to the revision ``until_revision`` (None for the current
+    revision).
+    """
 
     key: bytes
-    until: Revision | None
+    until_revision: Revision | None = field(name="until")
     limit: Annotated[int, Meta(ge=2, le=MAX_PAGE_KEYS + 1)]
 
 
@@ -104,16 +106,16 @@ class KeyChanges(Struct):
     If ``has_more``, there are at least two ``records``, as the first may repeat the previous page's last.
     """
 
-    # ``served_shard_flags`` and ``epochs`` are as in ``HistoryPage``.
-    serving: bytes
-    epochs: list[int]
+    # ``served_shard_flags`` and ``shard_epochs`` are as in ``HistoryPage``.
+    served_shard_flags: bytes = field(name="serving")
+    shard_epochs: list[int] = field(name="epochs")
     # The current row, or None if the key is absent or this group doesn't serve it.
-    row: bytes | None
+    current_row: bytes | None = field(name="row")
     records: list[ChangeRecord]
     has_more: bool
     gap: KeyGap | None
     # Changes before this time may be missing. 0 if none are missing.
-    since_ms: int
+    complete_since_ms: int = field(name="since_ms")
 
 
 class HistoryReader:
@@ -147,7 +149,7 @@ class HistoryReader:
     def _group_removed_at_ms(self) -> int:
         """The wall-clock time at which a group was last removed, or 0 if none was."""
         table = self._shard_locator.table
-        return 0 if table is None else table.history_lost_wall_ms
+        return 0 if table is None else table.last_group_removal_wall_ms
 
     @property
     def _last_group_removal(self) -> _GroupRemovalPosition | None:
@@ -155,10 +157,10 @@ class HistoryReader:
         table = self._shard_locator.table
         if table is None or not self._shard_locator.is_home_cluster:
             return None
-        predates_history = table.history_lost_revision < self._machine.timeline.start_after_revision
-        if predates_history or not table.history_lost_timeline_ms:
+        predates_history = table.last_group_removal_revision < self._machine.timeline.start_after_revision
+        if predates_history or not table.last_group_removal_timeline_ms:
             return None
-        return _GroupRemovalPosition(table.history_lost_revision, table.history_lost_timeline_ms)
+        return _GroupRemovalPosition(table.last_group_removal_revision, table.last_group_removal_timeline_ms)
 
     @property
     def _shard_epochs(self) -> list[int]:
@@ -172,7 +174,7 @@ class HistoryReader:
         """
         archive = self._archive
         now_ms = self._machine.wall_clock()
-        points = [point.to_absolute_time(now_ms) for point in query.moments]
+        points = [point.to_absolute_time(now_ms) for point in query.points_in_time]
         positions = [self._resolve_position(point, query.start, query.end, now_ms) for point in points]
         try:
             revisions = [await self._position_to_revision(position, deadline) for position in positions]
@@ -184,24 +186,24 @@ class HistoryReader:
             is_exact = position.revision is not None or await archive.is_time_lookup_exact(revision)
             exact_revisions.append(revision if is_exact else 0)
         page = HistoryPage(
-            cluster_id=self._shard_locator.identity.incarnation,
-            serving=self._shard_locator.shard_visibility.served_shard_flags,
-            epochs=self._shard_epochs,
+            cluster_id=self._shard_locator.identity.cluster_id,
+            served_shard_flags=self._shard_locator.shard_visibility.served_shard_flags,
+            shard_epochs=self._shard_epochs,
             now_ms=now_ms,
-            moments=points,
-            pins=positions,
+            points_in_time=points,
+            history_positions=positions,
             revisions=exact_revisions,
-            rows=[],
-            formers=[],
-            rest=None,
+            current_rows=[],
+            past_ranges=[],
+            next_page_key=None,
         )
 
         # A sharded store needs all current rows, because other groups may have changed any of them.
-        is_sharded = bool(page.serving)
+        is_sharded = bool(page.served_shard_flags)
         changed_only = query.changed_only and not is_sharded
         if points:
             await self._fill_page_with_past_rows(page, query, revisions, changed_only=changed_only)
-            for position, past in zip(positions, page.formers, strict=True):
+            for position, past in zip(positions, page.past_ranges, strict=True):
                 _require_unambiguous_time(position, past)
         else:
             await self._fill_page_with_deletions(page, query, deadline, changed_only=changed_only)
@@ -228,22 +230,22 @@ class HistoryReader:
         continues at f.
         """
         if not changed_only:
-            page.rows, page.rest = self._read_current_rows(
+            page.current_rows, page.next_page_key = self._read_current_rows(
                 query.start, query.end, query.limit, reverse=query.reverse
             )
         past_by_revision: dict[int, HistoricalRangePage] = {}
         changed_keys: set[bytes] = set()
         for revision in sorted(set(revisions)):
-            past = await self._read_past_rows(query, revision, stop_key=page.rest)
+            past = await self._read_past_rows(query, revision, stop_key=page.next_page_key)
             if changed_only:
                 if revision == min(revisions):
                     # The result for the earliest revision includes every changed key.
                     changed_keys = _collect_changed_keys(past)
-                    page.rows = self._get_rows_for_keys(changed_keys)
+                    page.current_rows = self._get_rows_for_keys(changed_keys)
                 past = _filter_by_keys(past, changed_keys)
             past_by_revision[revision] = past
-            page.rest = past.next_key or page.rest
-        page.formers = [
+            page.next_page_key = past.next_key or page.next_page_key
+        page.past_ranges = [
             _clip_range_gaps(past_by_revision[revision], query.start, query.end) for revision in revisions
         ]
 
@@ -267,17 +269,21 @@ class HistoryReader:
         """Read the current rows, and the last deletion of each key, into ``page``."""
         archive = self._archive
         if not changed_only:
-            page.rows, page.rest = self._read_current_rows(query.start, query.end, query.limit, reverse=False)
-        deletions = await archive.read_deletions(query.start, page.rest or query.end, query.limit, deadline)
+            page.current_rows, page.next_page_key = self._read_current_rows(
+                query.start, query.end, query.limit, reverse=False
+            )
+        deletions = await archive.read_deletions(
+            query.start, page.next_page_key or query.end, query.limit, deadline
+        )
         deletions = deletions._replace(records=self._convert_to_wall_times(deletions.records))
         times_after_gaps_ms = (
             archive.timeline.to_wall_ms(gap.until_history_ms + 1) for gap in deletions.range_gaps
         )
-        page.since_ms = max([self._history_complete_since_ms, *times_after_gaps_ms])
+        page.deletions_complete_since_ms = max([self._history_complete_since_ms, *times_after_gaps_ms])
         if changed_only:
-            page.rows = self._get_rows_for_keys(_collect_changed_keys(deletions))
-        page.rest = deletions.next_key or page.rest
-        page.formers = [_clip_range_gaps(deletions, query.start, query.end)]
+            page.current_rows = self._get_rows_for_keys(_collect_changed_keys(deletions))
+        page.next_page_key = deletions.next_key or page.next_page_key
+        page.past_ranges = [_clip_range_gaps(deletions, query.start, query.end)]
 
     def _get_rows_for_keys(self, keys: set[bytes]) -> list[tuple[bytes, bytes]]:
         """Return (key, current row) for each of ``keys`` that exists."""
@@ -321,9 +327,9 @@ class HistoryReader:
     def _resolve_wall_time(self, point: PointInTime, wall_ms: int, now_ms: int) -> HistoryPosition:
         """Return this group's position for a timestamp, reusing the one that an earlier request pinned."""
         timeline = self._machine.timeline
-        if (position := point.pins.get(self._shard_locator.identity.incarnation)) is not None:
+        if (position := point.pinned_positions.get(self._shard_locator.identity.cluster_id)) is not None:
             return position
-        if point.pins and (
+        if point.pinned_positions and (
             self._shard_locator.local_shard_state is None or self._shard_locator.is_home_cluster
         ):
             raise make_store_mismatch_error()
@@ -331,7 +337,7 @@ class HistoryReader:
         # Only other groups have a pinned position. This group therefore joined (or rejoined) after the
         # pinning, and all its changes are later. If it has lost history since, by leaving or being restored,
         # the home group rejects the query in ``_resolve_position``.
-        if point.pins:
+        if point.pinned_positions:
             return HistoryPosition(timeline.start_after_revision)
         earliest_ms, latest_ms = self._archive.resolve_wall_time(
             wall_ms, now_ms, is_relative=point.age_ms is not None
@@ -428,15 +434,17 @@ class HistoryReader:
         is_hidden = self._shard_locator.make_hidden_key_filter()
         row = None if is_hidden is not None and is_hidden(key) else self._kv_store.get_row(key)
         changes = KeyChanges(
-            serving=self._shard_locator.shard_visibility.served_shard_flags,
-            epochs=self._shard_epochs,
-            row=row,
+            served_shard_flags=self._shard_locator.shard_visibility.served_shard_flags,
+            shard_epochs=self._shard_epochs,
+            current_row=row,
             records=[],
             has_more=True,
             gap=None,
-            since_ms=0,
+            complete_since_ms=0,
         )
-        before_revision = (self._kv_store.revision if query.until is None else query.until) + 1
+        before_revision = (
+            self._kv_store.revision if query.until_revision is None else query.until_revision
+        ) + 1
         size_bytes = 0
         while changes.has_more:
             wanted_count = query.limit if size_bytes < _PAGE_BYTES else _MIN_RECORDS_PER_PAGE
@@ -447,7 +455,7 @@ class HistoryReader:
             size_bytes += sum(len(key) + len(record.old or b"") for record in records)
             changes.has_more = bool(records)
             before_revision = records[-1].revision if records else 0
-        changes.since_ms = self._history_complete_since_ms
+        changes.complete_since_ms = self._history_complete_since_ms
         return changes
 
     @property

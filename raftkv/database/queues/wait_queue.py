@@ -104,8 +104,8 @@ class WorkerWaitQueue:
 
         ``in_front`` skips ahead of the other waiters.
 
-        If ``wake_for_incoming_jobs`` ends the wait, return the job's size in bytes, which the caller can't look up
-        because the job isn't stored yet. Otherwise, return None.
+        If ``wake_for_incoming_jobs`` ends the wait, return the job's size in bytes, which the caller can't
+        look up because the job isn't stored yet. Otherwise, return None.
         """
         waiter = _JobWaiter()
         self._waiters[waiter] = None

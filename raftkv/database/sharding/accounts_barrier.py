@@ -83,7 +83,7 @@ class AccountSyncBarrier:
 
         # The result is shared, so it must not depend on the timeout of one request.
         try:
-            return await self._get_group_clients()[table.home].get_accounts_version(
+            return await self._get_group_clients()[table.home_group_name].get_accounts_version(
                 deadline=background_rpc_deadline()
             )
         except RaftkvError:

@@ -115,7 +115,7 @@ async def save_shard_owners(
 
     def update_unchanged_owners(table: ShardOwnerTable) -> ShardOwnerTable:
         # If a group was replaced in the meantime, decisions based on its shards are no longer valid.
-        if table.fenced_incarnations != base_table.fenced_incarnations:
+        if table.fenced_cluster_ids != base_table.fenced_cluster_ids:
             return table
         return table.with_owners(
             {
@@ -135,9 +135,9 @@ async def publish_table_and_accounts(
     table: ShardOwnerTable, groups: GroupClients, reports: Mapping[str, GroupStateReport], deadline: float
 ) -> dict[str, RaftkvError]:
     """Send the table and accounts to the groups whose copies are outdated. Return the errors by group."""
-    home = groups[table.home]
+    home = groups[table.home_group_name]
     accounts_version = await home.get_accounts_version(deadline=deadline)
-    responses = {name: report.response for name, report in reports.items() if name != table.home}
+    responses = {name: report.response for name, report in reports.items() if name != table.home_group_name}
     groups_needing_accounts = {
         name for name, response in responses.items() if response.accounts_version < accounts_version
     }
@@ -151,7 +151,7 @@ async def publish_table_and_accounts(
                 encoded_table, accounts if name in groups_needing_accounts else None, deadline=deadline
             )
             for name, response in responses.items()
-            if name in groups_needing_accounts or response.version < table.version
+            if name in groups_needing_accounts or response.table_version < table.version
         }
     )
     return errors
@@ -214,7 +214,7 @@ async def _send_confirmations(
     epochs = [owner.epoch for owner in table.owners]
 
     # The home group comes last, because its confirmation is the one that clients wait for.
-    for name in sorted(waiting_states, key=lambda name: name == table.home):
+    for name in sorted(waiting_states, key=lambda name: name == table.home_group_name):
         shard_state = waiting_states[name]
         plans = (
             plan_shard_for_joining_group(table.owners[shard], name, local_shard)
@@ -277,14 +277,14 @@ async def announce_and_stop_if_evicted(
     def announce_to(group: GroupClient) -> Awaitable[GroupMembershipStatus]:
         return group.announce_group(
             local_report.response.cluster_id,
-            store_membership.home_incarnation,
+            store_membership.home_cluster_id,
             local_report.response.urls,
             deadline=background_rpc_deadline(),
         )
 
-    if local_name != table.home:
+    if local_name != table.home_group_name:
         with suppress(RaftkvError):
-            status = await announce_to(groups[table.home])
+            status = await announce_to(groups[table.home_group_name])
 
     # This is the home group, or it got no answer from there. A restore may have replaced the home group
     # itself, which only the groups of the restored store know, so ask all of them.
@@ -299,7 +299,7 @@ async def announce_and_stop_if_evicted(
     elif status is GroupMembershipStatus.REMOVED:
         await apply_sharding_step_or_raise(
             groups[local_name],
-            store_membership.home_incarnation,
+            store_membership.home_cluster_id,
             steps.LeaveStore(store_membership.changed_revision),
             deadline=deadline,
         )

@@ -58,17 +58,21 @@ class GroupStateResponse(NamedTuple):
     cluster_id: str
     urls: Sequence[str]
     # The state of the group's shards (``GroupShardState.encode``), or b"" if the cluster isn't sharded.
-    held: bytes
+    encoded_shard_state: bytes
     # The revision at which the cluster started after its last restore from a backup, or 0.
     restored_revision: int
     # The version of the group's copy of its current home cluster's shard table, or ``NO_COPY_VERSION``.
-    version: int
+    table_version: int
     # The same for its copy of the accounts.
     accounts_version: int
 
     def decode_shards(self) -> GroupShardState | None:
         """Return the shard state, or None if unsharded. The result is cached, so don't modify it."""
-        return _decode_shards(self.held, self.restored_revision) if self.held else None
+        return (
+            _decode_shards(self.encoded_shard_state, self.restored_revision)
+            if self.encoded_shard_state
+            else None
+        )
 
 
 TableUpdater = Callable[[Callable[[ShardOwnerTable], ShardOwnerTable], float], Awaitable[ShardOwnerTable]]
@@ -125,9 +129,9 @@ class GroupRpcHandler:
         return GroupStateResponse(
             cluster_id=node_interface.cluster_id,
             urls=tuple(url for member in members if (url := node_interface.client_url(member))),
-            held=b"" if shard_state is None else shard_state.encode(),
+            encoded_shard_state=b"" if shard_state is None else shard_state.encode(),
             restored_revision=self._machine.store.restored_revision,
-            version=NO_COPY_VERSION if table is None else table.version,
+            table_version=NO_COPY_VERSION if table is None else table.version,
             accounts_version=NO_COPY_VERSION if table is None else table.accounts_version,
         )
 
@@ -206,7 +210,8 @@ class GroupRpcHandler:
         """Stop serving the shards in ``shard_epochs``, a list of (shard, sequence number of its move).
 
         To save round trips, return the first results of ``read_changes`` (from the cursor ``since``) and of
-        ``read_shard_metadata``. Raises ``InvalidMoveStep`` if another group might be serving one of the shards.
+        ``read_shard_metadata``. Raises ``InvalidMoveStep`` if another group might be serving one of the
+        shards.
         """
         await self.apply_steps(
             home_incarnation,
@@ -285,7 +290,7 @@ class GroupRpcHandler:
         store = self._machine.store
         shard_state = self._machine.shards
         local_table = self._get_home_table_copy()
-        if shard_state is None or shard_state.membership.home_incarnation != table.home_cluster_id:
+        if shard_state is None or shard_state.membership.home_cluster_id != table.home_cluster_id:
             raise InvalidMoveStep("this cluster follows another home cluster")
         accounts_version = NO_COPY_VERSION if local_table is None else local_table.accounts_version
         changes: list[Put | Delete] = []
@@ -330,7 +335,7 @@ class GroupRpcHandler:
         is_current = (
             table is not None
             and shard_state is not None
-            and table.home_cluster_id == shard_state.membership.home_incarnation
+            and table.home_cluster_id == shard_state.membership.home_cluster_id
         )
         return table if is_current else None
 
@@ -353,10 +358,10 @@ class GroupRpcHandler:
 
         # Any group can tell from its copy of the table that the sender was replaced by a restored cluster.
         if table is not None and not table.find_group_name(incarnation):
-            was_replaced = incarnation in table.fenced_incarnations
+            was_replaced = incarnation in table.fenced_cluster_ids
             # An unknown group that follows a replaced home cluster was added after the backups from which the
             # store was restored, so other groups now own its shards.
-            follows_replaced_home = home_incarnation in table.fenced_incarnations
+            follows_replaced_home = home_incarnation in table.fenced_cluster_ids
             if was_replaced or follows_replaced_home:
                 return GroupMembershipStatus.REPLACED
         sharding.require_store_membership()

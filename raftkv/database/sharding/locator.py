@@ -179,13 +179,15 @@ class ShardLocator:
         """Whether the local group is the home cluster, which maintains the shard table."""
         table = self.table
         shard_state = self.local_shard_state
-        return table is not None and shard_state is not None and table.home == shard_state.group_name
+        return (
+            table is not None and shard_state is not None and table.home_group_name == shard_state.group_name
+        )
 
     @property
     def identity(self) -> GroupIdentity:
         """The identity of this group. An unsharded cluster has only a cluster id."""
         if self.local_shard_state is None:
-            return GroupIdentity(store="", group="", incarnation=self._cluster_id)
+            return GroupIdentity(store_id="", group_id="", cluster_id=self._cluster_id)
         membership = self.local_shard_state.membership
         return GroupIdentity(membership.store_id, membership.group_id, self._cluster_id)
 
@@ -223,7 +225,7 @@ class ShardLocator:
         table = self.table
         # A replaced cluster is fenced: the table keeps its id, so that it can't come back.
         return table is not None and (
-            table.find_group_name(cluster_id) is not None or cluster_id in table.fenced_incarnations
+            table.find_group_name(cluster_id) is not None or cluster_id in table.fenced_cluster_ids
         )
 
     def require_store_membership(self) -> None:
@@ -237,7 +239,7 @@ class ShardLocator:
         """Raise ``GroupNotInStore`` unless both this group and ``sender`` are members of the same store."""
         self.require_store_membership()
         table = self.table
-        sender_name = None if table is None else table.find_group_name(sender.incarnation)
+        sender_name = None if table is None else table.find_group_name(sender.cluster_id)
         if table is None or sender_name is None or table.group_identity(sender_name) != sender:
             detail = "the group that forwarded the request is not part of this store. Use another group"
             raise GroupNotInStore(detail, retry_after_ms=1000)

@@ -98,7 +98,7 @@ async def probe_cluster(connect: GroupConnector, urls: Sequence[str], deadline: 
     state = await connect(urls, None).get_state(deadline=deadline)
     shards = state.decode_shards()
     if shards is None:  # not a group, so it has no store id or group id
-        identity = GroupIdentity(store="", group="", incarnation=state.cluster_id)
+        identity = GroupIdentity(store_id="", group_id="", cluster_id=state.cluster_id)
     else:
         identity = GroupIdentity(shards.membership.store_id, shards.membership.group_id, state.cluster_id)
     return await _fetch_cluster_details(connect(urls, identity), urls, state, deadline)
@@ -255,7 +255,7 @@ class RestoreConfirmer:
         # A removed group's own copy of the table still lists it, and may be the copy that was selected.
         if replaces_old_home:
             clusters = {name: cluster for name, cluster in clusters.items() if not cluster.is_removed}
-        return table, {table.home: home, **clusters}
+        return table, {table.home_group_name: home, **clusters}
 
     def _select_latest_table(
         self, home: DiscoveredCluster, others: Sequence[DiscoveredCluster]
@@ -272,7 +272,7 @@ class RestoreConfirmer:
             if table is None:
                 continue
             belongs_to_this_store = (
-                table.groups[table.home].id in home_group_ids
+                table.groups[table.home_group_name].id in home_group_ids
                 or table.home_cluster_id in self._ancestor_cluster_ids
             )
             if belongs_to_this_store:
@@ -286,7 +286,7 @@ class RestoreConfirmer:
     def _validate_clusters(
         self, old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster]
     ) -> None:
-        home_cluster_id = clusters[old_table.home].state.cluster_id
+        home_cluster_id = clusters[old_table.home_group_name].state.cluster_id
         for name, cluster in clusters.items():
             if reason := self._find_rejection_reason(old_table, name, cluster, home_cluster_id):
                 raise ChangeRefused(f"nothing was changed: the cluster at {','.join(cluster.urls)} {reason}")
@@ -299,10 +299,10 @@ class RestoreConfirmer:
         table_entry = old_table.groups.get(name)
         cluster_id = cluster.state.cluster_id
         is_marked_replaced = membership is not None and membership.status is GroupMembershipStatus.REPLACED
-        if cluster_id in old_table.fenced_incarnations or is_marked_replaced:
+        if cluster_id in old_table.fenced_cluster_ids or is_marked_replaced:
             return "was permanently replaced. Restore it again"
         if membership is None:
-            is_home_from_unsharded_backup = name == old_table.home
+            is_home_from_unsharded_backup = name == old_table.home_group_name
             can_replace_lost_group = (
                 cluster.is_empty and table_entry is not None and cluster_id != home_cluster_id
             )
@@ -313,14 +313,14 @@ class RestoreConfirmer:
         if table_entry is None:
             # The group was removed after its backup, so the table has no group id to compare.
             ids_match = (
-                membership.store_id == old_table.store_id or membership.home_incarnation == home_cluster_id
+                membership.store_id == old_table.store_id or membership.home_cluster_id == home_cluster_id
             )
         else:
             ids_match = membership.group_id == table_entry.id
         if membership.name != name or not ids_match:
             return f"is not group {name} of this store"
 
-        has_other_home = membership.home_incarnation not in (_NO_HOME_CLUSTER, home_cluster_id)
+        has_other_home = membership.home_cluster_id not in (_NO_HOME_CLUSTER, home_cluster_id)
         can_be_attached = membership.status is GroupMembershipStatus.WAITING and not has_other_home
         is_already_in_table = old_table.find_group_name(cluster_id) == name
         if can_be_attached or is_already_in_table:
@@ -331,7 +331,11 @@ class RestoreConfirmer:
 
     def _choose_store_id(self, old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster]) -> str:
         """Return the old store's id if it is replaced. A separate store takes its home cluster's id."""
-        return old_table.store_id if self._replaces_old_groups else clusters[old_table.home].state.cluster_id
+        return (
+            old_table.store_id
+            if self._replaces_old_groups
+            else clusters[old_table.home_group_name].state.cluster_id
+        )
 
     async def _attach_to_home_cluster(
         self, old_table: ShardOwnerTable, clusters: Mapping[str, DiscoveredCluster], deadline: float
@@ -341,12 +345,14 @@ class RestoreConfirmer:
         If this home cluster was restored, the shard states no longer change afterwards, because the groups
         now reject the commands of the old home cluster.
         """
-        home_cluster_id = clusters[old_table.home].state.cluster_id
+        home_cluster_id = clusters[old_table.home_group_name].state.cluster_id
         store_id = self._choose_store_id(old_table, clusters)
         # The revision that the clusters skip ahead to, past any that clients may remember from an old group.
         start_revision = max(cluster.state.restored_revision for cluster in clusters.values())
         if any(
-            cluster.group_membership is None for name, cluster in clusters.items() if name != old_table.home
+            cluster.group_membership is None
+            for name, cluster in clusters.items()
+            if name != old_table.home_group_name
         ):
             # An empty cluster starts at an unused revision, as it would after a restore. A table's version is
             # a revision of the home cluster, so it counts as used.
@@ -355,9 +361,11 @@ class RestoreConfirmer:
             step: ShardingStep
             if cluster.group_membership is not None:
                 step = steps.SwitchHomeCluster(
-                    store_id, former=cluster.group_membership.home_incarnation, revision=start_revision
+                    store_id,
+                    former_home_cluster_id=cluster.group_membership.home_cluster_id,
+                    start_revision=start_revision,
                 )
-            elif name == old_table.home:
+            elif name == old_table.home_group_name:
                 # This cluster was restored from a backup that predates sharding.
                 step = steps.BecomeHomeCluster(old_table.encode())
             else:
@@ -385,7 +393,7 @@ class RestoreConfirmer:
         reports: Mapping[str, GroupStateReport],
     ) -> ShardOwnerTable:
         """Return the home cluster's ``current_table``, updated with the ids and URLs of ``clusters``."""
-        home_cluster_id = clusters[validated_table.home].state.cluster_id
+        home_cluster_id = clusters[validated_table.home_group_name].state.cluster_id
         groups = {
             name: GroupEntry(
                 reports[name].shard_state.membership.group_id, cluster.state.cluster_id, cluster.urls
@@ -408,14 +416,14 @@ class RestoreConfirmer:
             groups = {
                 name: group._replace(is_leaving=name in leaving_groups) for name, group in groups.items()
             }
-            return current_table._replace(groups=groups, fenced_incarnations=fenced_ids)
+            return current_table._replace(groups=groups, fenced_cluster_ids=fenced_ids)
         # The home cluster itself was restored, so recover the shard owners from the groups' states.
         owners = _recover_shard_owners(validated_table, reports)
         return current_table._replace(
             groups=groups,
             owners=owners,
             store_id=self._choose_store_id(validated_table, clusters),
-            fenced_incarnations=fenced_ids,
+            fenced_cluster_ids=fenced_ids,
         )
 
     async def _fence_replaced_clusters(
@@ -432,7 +440,7 @@ class RestoreConfirmer:
         _, errors = await gather_group_calls(
             {
                 name: self._connect(old_table.groups[name].urls, identity).fence_cluster(
-                    identity.incarnation, deadline=probe_deadline
+                    identity.cluster_id, deadline=probe_deadline
                 )
                 for name, identity in old_identities.items()
             }
@@ -450,9 +458,11 @@ def _collect_other_group_urls(
     given_urls = {name: tuple(urls) for name, urls in addresses.items()}
     if table is None:
         return given_urls
-    if table.home in addresses:
-        raise BadRequest(f"{table.home} is the home cluster: name only other groups with --group")
-    table_urls = {name: tuple(group.urls) for name, group in table.groups.items() if name != table.home}
+    if table.home_group_name in addresses:
+        raise BadRequest(f"{table.home_group_name} is the home cluster: name only other groups with --group")
+    table_urls = {
+        name: tuple(group.urls) for name, group in table.groups.items() if name != table.home_group_name
+    }
     return table_urls | given_urls
 
 
@@ -478,14 +488,14 @@ def _list_fenced_cluster_ids(
 
     # A previous home cluster is in no table if its confirmation was interrupted, but its groups name it.
     old_ids |= {
-        cluster.group_membership.home_incarnation
+        cluster.group_membership.home_cluster_id
         for cluster in clusters.values()
         if cluster.group_membership is not None
     }
     old_ids.discard(_NO_HOME_CLUSTER)
     new_ids = {cluster.state.cluster_id for cluster in clusters.values()}
-    newly_fenced = sorted(old_ids - new_ids - set(old_table.fenced_incarnations))
-    return (*old_table.fenced_incarnations, *newly_fenced)
+    newly_fenced = sorted(old_ids - new_ids - set(old_table.fenced_cluster_ids))
+    return (*old_table.fenced_cluster_ids, *newly_fenced)
 
 
 def _recover_shard_owners(
@@ -496,7 +506,9 @@ def _recover_shard_owners(
     for shard, old_owner in enumerate(old_table.owners):
         state_by_group = {name: report.shard_state.local_shards[shard] for name, report in reports.items()}
         owners.append(
-            recover_ownership_after_restore(old_owner, old_table.home, state_by_group, running_groups)
+            recover_ownership_after_restore(
+                old_owner, old_table.home_group_name, state_by_group, running_groups
+            )
         )
     return owners
 
@@ -517,7 +529,7 @@ def _require_home_cluster(home: DiscoveredCluster, addresses: Mapping[str, Seque
                 "this store has a single group. If it was restored from a backup that is older than its "
                 "other groups, name them with --replace --group NAME=URLS"
             )
-    elif table is None or table.home != membership.name:
+    elif table is None or table.home_group_name != membership.name:
         raise ChangeRefused(
             f"this is group {membership.name}: send the command to the home cluster, with --group "
             f"{membership.name}={','.join(home.urls)}"
@@ -544,8 +556,10 @@ def _require_addresses_if_home_moved(
     A copy of the store on other machines never tries the old addresses, because the clusters there aren't
     part of the copy.
     """
-    has_home_moved = set(home.urls).isdisjoint(table.groups[table.home].urls)
-    missing_groups = [name for name in table.groups if name != table.home and name not in addresses]
+    has_home_moved = set(home.urls).isdisjoint(table.groups[table.home_group_name].urls)
+    missing_groups = [
+        name for name in table.groups if name != table.home_group_name and name not in addresses
+    ]
     if has_home_moved and missing_groups:
         options = " ".join(f"--group {name}=URLS" for name in missing_groups)
         raise ChangeRefused(

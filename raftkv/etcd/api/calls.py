@@ -96,7 +96,7 @@ class RpcMethod:
     is_probe: bool = False
     # For long-running methods only. The handler must call ``release_request_memory`` before it waits.
     has_large_request: bool = False
-    # Such requests are limited to ``max_stream_message_bytes`` instead.
+    # Whether the requests are exempt from the memory budget, and limited to ``max_stream_message_bytes``.
     is_request_exempt_from_budget: bool = field(init=False)
     # The call type, named as in Go's gRPC metrics.
     grpc_type: str = field(init=False)
@@ -184,7 +184,8 @@ class EtcdCall:
 
     Three parties use a call:
 
-    - The transport delivers requests with ``feed_request`` and ``feed_eof``, and implements ``write_message_part``
+    - The transport delivers requests with ``feed_request`` and ``feed_eof``, and implements
+      ``write_message_part``
       and ``finish``.
     - The server authenticates the call, runs its handler, records it in the audit log, and releases its
       memory.

@@ -272,7 +272,10 @@ async def _wait_until_first(call: EtcdCall, head_query: EtcdRange, key: bytes) -
 
     while (candidate_item := get_metadata(key)) is not None:
         predecessor_query = replace(
-            head_query, order=SortOrder.DESCEND, max_create=candidate_item.create_revision - 1, keys_only=True
+            head_query,
+            order=SortOrder.DESCEND,
+            max_create_revision=candidate_item.create_revision - 1,
+            keys_only=True,
         )
         if (predecessor := await _read_first_match(call, predecessor_query)) is None:
             # Confirm with the Raft leader, because the key's lease may have expired or been revoked.

@@ -100,7 +100,7 @@ def open_snapshot(file: IO[bytes], name: str) -> Iterator[EtcdSnapshotReader]:
 
 def finish_pending_import(client: Client) -> int:
     """Finish an import that another process started, and return the store's revision."""
-    command = EtcdImport(id=WILDCARD_IMPORT_ID, number=1, part=FinishImport())
+    command = EtcdImport(import_id=WILDCARD_IMPORT_ID, part_number=1, part=FinishImport())
     return client.imports.send(encode(command)).revision
 
 

@@ -45,15 +45,12 @@ _MAX_FIRST_ENTRIES_BYTES = 32 * 1024
 
 @dataclass(frozen=True, slots=True)
 class InitialMember:
-    """The message that a member sends about itself until it belongs to a cluster.
-
-    The field names are part of the wire format. Properties give the terse ones descriptive names.
-    """
+    """The message that a member sends about itself until it belongs to a cluster."""
 
     node: NodeId
 
     # The random id of the member's data directory.
-    directory: str
+    directory_id: str
 
     # The member's peer address.
     address: str
@@ -65,25 +62,13 @@ class InitialMember:
     checksum: str
 
     # The newest version of the command set that the member supports.
-    level: int
+    feature_level: int
 
     # The fingerprint of the restore that the member ran at startup (``restoring.py``), or "" if none.
-    restore: str = ""
+    restore_fingerprint: str = ""
 
     # The point in time that this restore has reached (``RestorePoint.time``), or "" without a restore.
-    moment: str = ""
-
-    @property
-    def directory_id(self) -> str:
-        return self.directory
-
-    @property
-    def restore_fingerprint(self) -> str:
-        return self.restore
-
-    @property
-    def restored_time(self) -> str:
-        return self.moment
+    restored_time: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,13 +109,13 @@ def build_local_member_info(
     restored_data = identity.starting_data
     return InitialMember(
         node=config.node_id,
-        directory=identity.directory,
+        directory_id=identity.directory,
         address=config.peer_address,
         initial_members=tuple(sorted(config.cluster)),
         checksum="" if restored_data is None else restored_data.checksum,
-        level=FEATURE_LEVEL,
-        restore="" if restore_point is None else config.restore_fingerprint,
-        moment="" if restore_point is None else restore_point.time,
+        feature_level=FEATURE_LEVEL,
+        restore_fingerprint="" if restore_point is None else config.restore_fingerprint,
+        restored_time="" if restore_point is None else restore_point.time,
     )
 
 
@@ -219,7 +204,7 @@ def build_initial_cluster_state(
         cluster_ids=build_lineage(cluster_id, ancestor_cluster_ids, replaced_cluster_ids),
     )
     entries = [(EntryKind.CONFIG, encode_membership(membership))]
-    feature_level = min(member.level for member in initial_members)
+    feature_level = min(member.feature_level for member in initial_members)
 
     # The second entry is a command batch that sets the feature level. Its id uses the creator's directory
     # with incarnation 0, which precedes the first startup, so no other batch can have the same id.
@@ -239,7 +224,7 @@ def may_accept_initial_state(initial_state: InitialClusterState, initial_member:
         return True
     _, encoded_membership = initial_state.entries[0]
     incarnation = decode_membership(encoded_membership).get_incarnation(initial_member.node)
-    return incarnation is not None and incarnation.directory == initial_member.directory_id
+    return incarnation is not None and incarnation.directory_id == initial_member.directory_id
 
 
 # -- admitting a late initial member -----------------------------------------------------------------------
@@ -308,7 +293,7 @@ def _find_rejection_cause(
     # respond.
     if incarnation is None:
         return _RejectionCause(f"{node} was added to it later", is_member=False)
-    if incarnation.directory != initial_member.directory_id:
+    if incarnation.directory_id != initial_member.directory_id:
         return _RejectionCause(f"another data directory is registered for {node}", is_member=True)
     has_registered_startup = incarnation.number != 0
     if has_registered_startup or has_connected_before:
@@ -365,9 +350,19 @@ _MESSAGE_KINDS: dict[type, str] = {
     BootstrapRejected: "rejected",
 }
 
+# The fields of ``InitialMember`` that have another name on the wire.
+_WIRE_FIELD_NAMES = {
+    "directory_id": "directory",
+    "feature_level": "level",
+    "restore_fingerprint": "restore",
+    "restored_time": "moment",
+}
+
 
 def encode_bootstrap_message(message: BootstrapMessage) -> bytes:
-    document: dict[str, Any] = {"kind": _MESSAGE_KINDS[type(message)], **asdict(message)}
+    document: dict[str, Any] = {"kind": _MESSAGE_KINDS[type(message)]}
+    for name, value in asdict(message).items():
+        document[_WIRE_FIELD_NAMES.get(name, name)] = value
     if isinstance(message, InitialClusterState):
         document["entries"] = [[int(kind), b64encode(data).decode()] for kind, data in message.entries]
         if not message.min_revision:

@@ -174,7 +174,7 @@ def _get_registered_incarnation_number(membership: Membership, identity: NodeIde
     registered = membership.get_incarnation(identity.file_header_ids.node_id)
 
     # Until a new member has caught up, its log may list a former member with the same node id.
-    if registered is None or registered.directory != identity.directory:
+    if registered is None or registered.directory_id != identity.directory:
         return 0
     return registered.number
 

@@ -215,7 +215,7 @@ class MemberTracker:
         """
         if self._has_logged_id_conflict or self.has_been_added or self._context.config.add_self:
             return
-        if any(code is CloseCode.WRONG_DATA for code, _ in self._network.get_rejections().values()):
+        if any(code is CloseCode.DATA_DIR_CONFLICT for code, _ in self._network.get_rejections().values()):
             local_id = self._node.node_id
             self._has_logged_id_conflict = True
             logger.error(

@@ -40,7 +40,7 @@ def build_membership_report(node: ConsensusNode) -> MembershipReport:
     # empty learner while n1 is down. If n1 accepted the new directory id, it would get n3's vote and count
     # it, believing that n3 is still a voter. Once promoted, n3 has a newer log than n1, and denies that vote.
     directory_ids = {
-        member: incarnation.directory
+        member: incarnation.directory_id
         for member, incarnation in membership.incarnations
         if member in membership.all_voters
     }
@@ -61,9 +61,9 @@ def find_replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dic
     replaced_members = {}
     for member, incarnation in node.membership.incarnations:
         reported_id = directory_ids.get(member)
-        if type(reported_id) is str and reported_id != incarnation.directory:
+        if type(reported_id) is str and reported_id != incarnation.directory_id:
             # Reports don't say which startup of the member this is, so ``number`` and ``id`` are unset.
-            replaced_members[member] = Incarnation(directory=reported_id, number=0, id="")
+            replaced_members[member] = Incarnation(directory_id=reported_id, number=0, id="")
     return replaced_members
 
 
@@ -106,7 +106,9 @@ class RejectionMonitor:
         """
         self._record_acknowledgements()
         incarnation = self._node.membership.get_incarnation(peer)
-        return 0 if incarnation is None else self._acked_index_by_directory_id.get(incarnation.directory, 0)
+        return (
+            0 if incarnation is None else self._acked_index_by_directory_id.get(incarnation.directory_id, 0)
+        )
 
     @property
     def rejected_by(self) -> dict[str, str]:
@@ -130,7 +132,7 @@ class RejectionMonitor:
         incarnations = dict(node.membership.incarnations)
         for peer, progress in node.role.progress.items():
             if peer in incarnations:
-                directory_id = incarnations[peer].directory
+                directory_id = incarnations[peer].directory_id
                 acked_index = min(progress.match_index, node.commit_index)
                 previous_index = self._acked_index_by_directory_id.get(directory_id, 0)
                 self._acked_index_by_directory_id[directory_id] = max(previous_index, acked_index)
@@ -142,7 +144,7 @@ class RejectionMonitor:
         reasons = {
             peer: reason
             for peer, (code, reason) in sorted(self._network.get_rejections().items())
-            if code is CloseCode.WRONG_DATA and peer in voters
+            if code is CloseCode.DATA_DIR_CONFLICT and peer in voters
         }
         # A single peer may be wrong, so it takes a majority.
         if not voters or len(reasons) < majority_size(len(voters)):

@@ -163,7 +163,7 @@ class HttpGroupTransport:
         nodes = [self._nodes.setdefault((url, identity), _RemoteNode(url, identity)) for url in urls]
         untried_nodes = sorted(nodes, key=lambda node: node.deprioritized_at_s)
 
-        # Retries and the search for a live node must not use up the time that a long poll may wait.
+        # The timeout, like the search for a live node, excludes the time that a long poll may wait.
         timeout_s = deadline - _now() - request.remaining_wait_s(_now())
         retry_deadline = deadline - timeout_s * _MIN_TIMEOUT_FRACTION_FOR_RETRY
 
@@ -219,7 +219,7 @@ class HttpGroupTransport:
         raise NoQuorum(f"no node of the group answers: {reasons}", retry_after_ms=1000)
 
     def _with_node_tokens(self, request: ForwardedRequest) -> ForwardedRequest:
-        """Add this node's root tokens, if any. They prove who forwarded the request, but grant it nothing."""
+        """Add this node's root tokens, if any. They prove that a node sent the request, but grant nothing."""
         auth_headers = self._credentials.get_headers()
         if not auth_headers:
             return request
@@ -296,7 +296,7 @@ class HttpGroupTransport:
             raise NoResponse(f"the response (status {response.status}) isn't from a raftkv node")
         # A node that has rejected the request as misaddressed hasn't applied it.
         error_type = RequestNotSent if response.status == WRONG_CLUSTER_STATUS else NoResponse
-        raise error_type(f"the node belongs to another cluster ({responder.incarnation})")
+        raise error_type(f"the node belongs to another cluster ({responder.cluster_id})")
 
     # -- health checks -------------------------------------------------------------------------------------
 

@@ -267,7 +267,7 @@ class StoreModel:
                 return EmptyResult(revision)
             case BatchCommand(commands):
                 if budget.remaining_steps < PLAIN_OPERATION_COST * len(commands):
-                    return self._make_rejection(RejectionCode.TOO_COSTLY)
+                    return self._make_rejection(RejectionCode.WORK_BUDGET_EXCEEDED)
                 budget.spend(PLAIN_OPERATION_COST * len(commands))
                 results = tuple([self._execute_in_batch(subcommand, budget) for subcommand in commands])
                 return BatchResult(results, self.keys.revision)
@@ -322,11 +322,11 @@ class StoreModel:
             self.idempotency.advance_watermark(user_scoped_key, command, self._time_ms)
             if self.idempotency.is_below_watermark(user_scoped_key, command):
                 # The client has declared that it won't retry this command, so this is a delayed duplicate.
-                return self._make_rejection(RejectionCode.KEY_RELEASED)
+                return self._make_rejection(RejectionCode.IDEMPOTENCY_KEY_RELEASED)
         stored = self.idempotency.get_stored_result(user_scoped_key, command)
         if stored is not None:
             if stored.fingerprint != command.fingerprint:
-                return self._make_rejection(RejectionCode.KEY_REUSED)
+                return self._make_rejection(RejectionCode.IDEMPOTENCY_KEY_REUSED)
             return cast(Result, stored.result)
         result = self.execute(command.command)
         self.idempotency.store_result(user_scoped_key, command, self._time_ms, result)
@@ -346,7 +346,7 @@ class StoreModel:
             self._pending_values = []
             if isinstance(error, _CommandAborted):
                 return error.result
-            return self._make_rejection(RejectionCode.TOO_COSTLY)
+            return self._make_rejection(RejectionCode.WORK_BUDGET_EXCEEDED)
         self._commit_pending_changes()
         return result
 

@@ -160,7 +160,7 @@ class IdempotencyModel:
         client = self.clients.get(scoped_key)
         if client is None:
             return
-        low_watermark = max(command.low, client.low_watermark)
+        low_watermark = max(command.oldest_pending_seq, client.low_watermark)
         results = {seq: stored for seq, stored in client.results.items() if seq >= low_watermark}
         self.clients = {**self.clients, scoped_key: ModelClientRecord(time_ms, low_watermark, results)}
 
@@ -183,7 +183,7 @@ class IdempotencyModel:
         if isinstance(command, IdempotentCommand):
             self.results_by_key[scoped_key] = stored
             return
-        new_client = ModelClientRecord(time_ms, low_watermark=command.low, results={})
+        new_client = ModelClientRecord(time_ms, low_watermark=command.oldest_pending_seq, results={})
         client = self.clients.get(scoped_key, new_client)
         results = {**client.results, command.seq: stored}
         self.clients = {**self.clients, scoped_key: client._replace(results=results)}

@@ -77,7 +77,7 @@ class ResponseChecker:
 
     def check(self, request: GeneratedCommand, result: Any) -> int:
         """Check a response, and return its revision (0 if it has none). Raises ``InvariantViolation``."""
-        if isinstance(result, RejectedResult) and result.reason is RejectionCode.KEY_RELEASED:
+        if isinstance(result, RejectedResult) and result.reason is RejectionCode.IDEMPOTENCY_KEY_RELEASED:
             # A client releases an idempotency key when it stops retrying. Only a delayed duplicate of its
             # request can arrive after that.
             if not request.is_late_duplicate:
@@ -94,7 +94,10 @@ class ResponseChecker:
             # The generator leaves ``idempotency_key`` unset if it has deliberately reused another request's
             # key.
             if request.idempotency_key is None:
-                if not isinstance(result, RejectedResult) or result.reason is not RejectionCode.KEY_REUSED:
+                if (
+                    not isinstance(result, RejectedResult)
+                    or result.reason is not RejectionCode.IDEMPOTENCY_KEY_REUSED
+                ):
                     raise InvariantViolation("an idempotency key was accepted for another request")
                 self._world.probes["idempotency key of another request refused"] += 1
                 return result.revision

@@ -124,7 +124,7 @@ class SafetyChecker:
             if disk.entries:
                 initial_membership = decode_membership(disk.entries[0].data)
                 registered = initial_membership.get_incarnation(name)
-                if not joins and registered is not None and registered.directory != identity.directory:
+                if not joins and registered is not None and registered.directory_id != identity.directory:
                     raise InvariantViolation(
                         f"identity: {name} is admitted with a disk other than its registered disk"
                     )

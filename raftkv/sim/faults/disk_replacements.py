@@ -276,7 +276,7 @@ class DiskReplacementFaults:
             if entry.kind is EntryKind.CONFIG:
                 registered = decode_membership(entry.data).get_incarnation(server.name)
                 is_copy_acceptable = registered is None or (
-                    registered.directory == copy_state.directory_id
+                    registered.directory_id == copy_state.directory_id
                     and registered.number <= copy_state.incarnation
                 )
                 if is_copy_acceptable:

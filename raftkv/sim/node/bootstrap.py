@@ -94,11 +94,11 @@ def bootstrap_cluster(
     initial_members = [
         InitialMember(
             node=name,
-            directory=identities[name].directory,
+            directory_id=identities[name].directory,
             address=f"{name}:{_PEER_PORT}",
             initial_members=voters,
             checksum="",
-            level=FEATURE_LEVEL,
+            feature_level=FEATURE_LEVEL,
         )
         for name in voters
     ]

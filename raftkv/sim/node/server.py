@@ -252,7 +252,8 @@ class SimServer:
         try:
             startup = load_startup_state(config, self.files, identity, self.machine)
 
-            # Bypass ``Config.effective_work_budget``, which doesn't accept the smallest limits that are simulated.
+            # Bypass ``Config.effective_work_budget``, which doesn't accept the smallest limits that are
+            # simulated.
             self.machine.work_limit = work_limit
         except PowerCut:
             self.expected_disk.record_interrupted_startup(

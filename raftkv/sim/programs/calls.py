@@ -202,7 +202,7 @@ def _observe_bulk_writes(
     # The bulk path may stop early, so there may be fewer results than writes.
     for result, write in zip(results, writes_copy, strict=False):
         if not isinstance(result, RejectedResult):
-            _record_applied_write(SequencedKey(write.client, write.seq, write.low))
+            _record_applied_write(SequencedKey(write.client, write.seq, write.oldest_pending_seq))
     return results
 
 

@@ -8,7 +8,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from msgspec import Struct
-from msgspec.structs import asdict, astuple, fields
+from msgspec.structs import FieldInfo, astuple, fields
 
 from raftkv.state_machine.commands.features import COMMAND_LEVELS, FEATURE_LEVEL, STABLE_NAMES_BY_CLASS
 
@@ -86,13 +86,14 @@ class CommandStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=
         """Return the struct's fields, plus its name under the key ``op``, for ``raftkv wal dump``.
 
         Fields that are None or have their default value are omitted. A list of anything but structs is
-        replaced by its length.
+        replaced by its length. A field declared with ``field(name=...)`` is shown under that name.
         """
-        defaults = _field_defaults(type(self))
-        non_default = {
-            name: value for name, value in asdict(self).items() if value not in (None, defaults[name])
-        }
-        return {"op": self.op, **{name: _describe_value(value) for name, value in non_default.items()}}
+        description: dict[str, Any] = {"op": self.op}
+        for field in _get_fields(type(self)):
+            value = getattr(self, field.name)
+            if value not in (None, field.default):
+                description[field.encode_name] = _describe_value(value)
+        return description
 
 
 class KeylessCommand(CommandStruct, frozen=True):
@@ -106,8 +107,8 @@ class KeylessCommand(CommandStruct, frozen=True):
 
 
 @cache
-def _field_defaults(struct_type: type[CommandStruct]) -> dict[str, object]:
-    return {field.name: field.default for field in fields(struct_type)}
+def _get_fields(struct_type: type[CommandStruct]) -> tuple[FieldInfo, ...]:
+    return fields(struct_type)
 
 
 def _describe_value(value: object) -> object:

@@ -15,6 +15,7 @@ from itertools import pairwise
 from struct import pack, unpack
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
+import msgspec
 from msgspec import DecodeError, Meta, Raw, Struct
 from msgspec.msgpack import Decoder, Encoder
 
@@ -146,12 +147,12 @@ class SequencedCommand(KeylessCommand, frozen=True, tag=16):
 
     client: str
     seq: int
-    low: int
+    oldest_pending_seq: int = msgspec.field(name="low")
     fingerprint: bytes
     command: RequestCommand
 
     def __post_init__(self) -> None:
-        if not is_seq_in_window(self.seq, self.low):
+        if not is_seq_in_window(self.seq, self.oldest_pending_seq):
             raise ValueError("the numbers of a client's write are out of range")
 
 
@@ -178,14 +179,16 @@ class RaiseFeatureLevel(KeylessCommand, frozen=True, tag=3):
 
 
 class ShardingCommand(KeylessCommand, frozen=True, tag=17):
-    """Wrapper for a sharding step from the cluster with the id ``home``, which coordinates the shards."""
+    """Wrapper for a sharding step from the cluster with the id ``home_cluster_id``, which coordinates the
+    shards.
+    """
 
-    home: str
+    home_cluster_id: str = msgspec.field(name="home")
     step: ShardingStep
 
     def describe(self) -> dict[str, Any]:
         step_fields = self.step.describe()
-        return {**step_fields, "op": f"shards_{self.step.op}", "home": self.home}
+        return {**step_fields, "op": f"shards_{self.step.op}", "home": self.home_cluster_id}
 
 
 Command = (

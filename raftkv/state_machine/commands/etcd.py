@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from typing import Annotated
 
-from msgspec import Meta
+from msgspec import Meta, field
 
 from raftkv.state_machine.commands.base import CommandStruct, KeylessCommand, KeySpan
 from raftkv.state_machine.commands.cost import CHANGE_COST, OPERATION_COST, RANGE_COST, write_cost
@@ -100,10 +100,10 @@ class EtcdRange(CommandStruct, frozen=True, tag=3):
     sort_by: SortTarget = SortTarget.KEY
     keys_only: bool = False
     count_only: bool = False
-    min_mod: int = 0
-    max_mod: int = 0
-    min_create: int = 0
-    max_create: int = 0
+    min_mod_revision: int = field(default=0, name="min_mod")
+    max_mod_revision: int = field(default=0, name="max_mod")
+    min_create_revision: int = field(default=0, name="min_create")
+    max_create_revision: int = field(default=0, name="max_create")
 
     def spans(self) -> Iterator[KeySpan]:
         yield KeySpan(self.start, self.end, reads=True)
@@ -115,7 +115,12 @@ class EtcdRange(CommandStruct, frozen=True, tag=3):
 
     @property
     def has_filters(self) -> bool:
-        return bool(self.min_mod or self.max_mod or self.min_create or self.max_create)
+        return bool(
+            self.min_mod_revision
+            or self.max_mod_revision
+            or self.min_create_revision
+            or self.max_create_revision
+        )
 
 
 class EtcdTxn(CommandStruct, frozen=True, tag=4):
@@ -212,10 +217,10 @@ class EtcdGrant(KeylessCommand, frozen=True, tag=6):
 
 
 class EtcdAlarm(KeylessCommand, frozen=True, tag=7):
-    """Raise or clear an alarm. ``alarm`` is etcd's numeric alarm type, and must not be 0."""
+    """Raise or clear an alarm. ``alarm_type`` is etcd's numeric alarm type, and must not be 0."""
 
-    member: int
-    alarm: int
+    member_id: int = field(name="member")
+    alarm_type: int = field(name="alarm")
     is_raised: bool
 
 
@@ -233,8 +238,8 @@ class EtcdLogin(KeylessCommand, frozen=True, tag=8):
 class EtcdImport(KeylessCommand, frozen=True, tag=9):
     """One part of an import, which copies an etcd cluster's data and then follows its changes."""
 
-    id: int
-    number: int
+    import_id: int = field(name="id")
+    part_number: int = field(name="number")
     part: ImportPart
 
 

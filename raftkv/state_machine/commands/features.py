@@ -5,8 +5,8 @@ machine would ignore an unknown command, and its state would diverge from the ot
 command or changing a command's meaning requires raising ``FEATURE_LEVEL``.
 
 A cluster moves to a level once all members support it (``server/monitors/housekeeping.py``). Until then, no
-node proposes a command of that level (``KvMachine.check_command_supported``). A node stops if its log contains a
-higher level than its release supports.
+node proposes a command of that level (``KvMachine.check_command_supported``). A node stops if its log
+contains a higher level than its release supports.
 """
 
 from __future__ import annotations

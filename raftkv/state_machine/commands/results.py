@@ -77,22 +77,22 @@ class RejectionCode(StrEnum):
     NOT_A_NUMBER = "not_a_number"
     NUMBER_TOO_LARGE = "number_too_large"
     # The idempotency key was already used for a different request.
-    KEY_REUSED = "token_reused"
+    IDEMPOTENCY_KEY_REUSED = "token_reused"
     FUTURE_REVISION = "future_revision"
     COMPACTED = "compacted"
     ANSWER_TOO_LARGE = "answer_too_large"
     # The command exceeds its work budget (``cost.py``).
-    TOO_COSTLY = "too_costly"
+    WORK_BUDGET_EXCEEDED = "too_costly"
     # Too many idempotency keys.
-    TOO_MANY_KEYS = "too_many_keys"
+    TOO_MANY_IDEMPOTENCY_KEYS = "too_many_keys"
     TOO_MANY_CLIENTS = "too_many_clients"
     # The client has released the idempotency key, so its stored result is gone.
-    KEY_RELEASED = "key_released"
+    IDEMPOTENCY_KEY_RELEASED = "key_released"
     # In a sharded store, this cluster doesn't serve the command's shard.
     MOVED = "moved"
     CROSS_SHARD = "cross_shard"
     # A sharding step isn't valid in the current state.
-    WRONG_STEP = "wrong_step"
+    INVALID_SHARDING_STEP = "wrong_step"
     NO_SUCH_KEY = "no_such_key"
     # The store is read-only during an import from etcd.
     IMPORTING = "importing"

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Annotated
 
-from msgspec import Meta
+from msgspec import Meta, field
 
 from raftkv.state_machine.commands.base import CommandStruct
 from raftkv.state_machine.store.lease import MAX_CLIENT_CHOSEN_ID, MAX_NATIVE_ID, MAX_TTL_MS
@@ -48,8 +48,8 @@ MovedClient = tuple[str, int, int, bytes]
 class BeginSharding(CommandStruct, frozen=True, tag=1):
     """Make this cluster the home cluster, which stores the shard table and initially owns all shards."""
 
-    group: str
-    urls: Sequence[str]
+    group_name: str = field(name="group")
+    node_urls: Sequence[str] = field(name="urls")
 
 
 class JoinStore(CommandStruct, frozen=True, tag=2):
@@ -58,19 +58,19 @@ class JoinStore(CommandStruct, frozen=True, tag=2):
     The group serves nothing until it has applied ``ConfirmGroup``.
     """
 
-    group: str
+    group_name: str = field(name="group")
     store_id: str
     group_id: str
     # Lease ids from this id upward encode their shard.
-    first_lease: _LeaseId
-    revision: _StartRevision
+    first_sharded_lease_id: _LeaseId = field(name="first_lease")
+    start_revision: _StartRevision = field(name="revision")
 
 
 class ConfirmGroup(CommandStruct, frozen=True, tag=11):
     """Let a group that has joined or was restored start serving, with the given state for each shard."""
 
     # The step is rejected as outdated unless this equals ``GroupMembership.changed_revision``.
-    changed_at: int
+    expected_membership_revision: int = field(name="changed_at")
     # Both are indexed by shard. Each byte of ``stages`` is a ``ShardStage``.
     epochs: Annotated[Sequence[int], Meta(min_length=SHARDS, max_length=SHARDS)]
     stages: Annotated[bytes, Meta(min_length=SHARDS, max_length=SHARDS)]
@@ -81,15 +81,15 @@ class SwitchHomeCluster(CommandStruct, frozen=True, tag=12):
 
     store_id: str
     # Empty if this group was restored from a backup, and has no home cluster yet.
-    former: str
-    revision: _StartRevision
+    former_home_cluster_id: str = field(name="former")
+    start_revision: _StartRevision = field(name="revision")
 
 
 class LeaveStore(CommandStruct, frozen=True, tag=13):
     """Record that this group was removed from the sharded store."""
 
     # Checked as in ``ConfirmGroup``.
-    changed_at: int
+    expected_membership_revision: int = field(name="changed_at")
 
 
 class FenceGroup(CommandStruct, frozen=True, tag=14):
@@ -131,14 +131,14 @@ class PrepareShard(MoveStep, frozen=True, tag=3):
 class ImportShardChunk(MoveStep, frozen=True, tag=4):
     """On the target: store one chunk of the shard."""
 
-    number: _ChunkNumber
+    chunk_number: _ChunkNumber = field(name="number")
     # The revision at which the source read this chunk.
-    revision: _Revision
+    source_revision: _Revision = field(name="revision")
     # None marks the end of the rows. Leases without keys are never sent before that marker.
     rows: Sequence[MovedRow] | None
     leases: Sequence[MovedLease] = ()
     results: Sequence[MovedResult] = ()
-    clients: Sequence[MovedClient] = ()
+    client_sessions: Sequence[MovedClient] = field(default=(), name="clients")
 
     @property
     def added_bytes(self) -> int:
@@ -153,12 +153,12 @@ class FreezeShard(MoveStep, frozen=True, tag=5):
 class ActivateShard(MoveStep, frozen=True, tag=6):
     """On the target: start serving the shard, if all of its chunks were imported."""
 
-    pieces: int
+    last_chunk_number: int = field(name="pieces")
     # The source's revision and cluster time when it applied ``FreezeShard``.
-    frozen_at: _Revision
-    frozen_ms: _TimeMs
+    frozen_at_revision: _Revision = field(name="frozen_at")
+    frozen_at_ms: _TimeMs = field(name="frozen_ms")
     # The source's next lease id.
-    next_lease: _LeaseId
+    next_lease_id: _LeaseId = field(name="next_lease")
 
 
 class AbortMove(MoveStep, frozen=True, tag=7):

@@ -105,7 +105,7 @@ def execute_once(
         is_same_request = stored.fingerprint_and_shards.startswith(request_fingerprint)
         if not is_same_request:
             detail = "this idempotency key was already used for a different request"
-            return RejectedResult(RejectionCode.KEY_REUSED, detail, revision)
+            return RejectedResult(RejectionCode.IDEMPOTENCY_KEY_REUSED, detail, revision)
         # There is no previous result if the batch has so far been executed only for other shards.
         if (previous_result := stored.decode_for_retry(batch_shard)) is not None:
             return previous_result

@@ -501,7 +501,9 @@ class KvMachine(MachineState):
             return (yield from self._execute_atomically(command, budget))
         match command:
             case SequencedCommand():
-                key: SequencedKey | str = SequencedKey(command.client, command.seq, command.low)
+                key: SequencedKey | str = SequencedKey(
+                    command.client, command.seq, command.oldest_pending_seq
+                )
                 return (
                     yield from execute_once(
                         self, key, command.fingerprint, command.command, self._execute_command
@@ -537,7 +539,7 @@ class KvMachine(MachineState):
             case RaiseFeatureLevel():
                 return self._upgrade_feature_level(command.level)
             case ShardingCommand():
-                return moves.execute_sharding_step(self, command.home, command.step)
+                return moves.execute_sharding_step(self, command.home_cluster_id, command.step)
             case CustomCommand():
                 return self._execute_custom_command(command.data)
             case _:
@@ -625,7 +627,7 @@ class KvMachine(MachineState):
 
     def _build_over_budget_rejection(self) -> RejectedResult:
         return self._build_rejection(
-            RejectionCode.TOO_COSTLY, format_over_budget_message(self._command_work_limit)
+            RejectionCode.WORK_BUDGET_EXCEEDED, format_over_budget_message(self._command_work_limit)
         )
 
     def _compact(self, command: Compact | TrimHistory) -> Result:

@@ -51,5 +51,7 @@ def execute_read(
         return failure.result
     except BudgetExceeded:
         return RejectedResult(
-            RejectionCode.TOO_COSTLY, format_over_budget_message(budget.limit), machine.store.revision
+            RejectionCode.WORK_BUDGET_EXCEEDED,
+            format_over_budget_message(budget.limit),
+            machine.store.revision,
         )

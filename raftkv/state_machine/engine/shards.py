@@ -55,7 +55,7 @@ class ShardStage(IntEnum):
     # The shard is moving away, and this group has stopped serving it. The target may already serve it.
     FROZEN = 3
     # A move to this group was aborted, so the group refuses that move's remaining steps.
-    REFUSED = 4
+    ABORTED = 4
 
 
 # Indexing this is faster than calling ``ShardStage(value)``.
@@ -135,7 +135,7 @@ def compute_next_shard_state(
         case steps.ActivateShard if is_same_move and is_staging and not shard_state.may_have_keys:
             return LocalShardState(ShardStage.SERVING, epoch, may_have_keys=True)
         case steps.AbortMove if (is_same_move and is_staging) or (is_newer_move and not is_serving):
-            return LocalShardState(ShardStage.REFUSED, epoch, may_have_keys=has_leftover_keys)
+            return LocalShardState(ShardStage.ABORTED, epoch, may_have_keys=has_leftover_keys)
         case steps.UnfreezeShard if (is_same_move and is_frozen) or (is_newer_move and is_serving):
             # If the epoch is newer, the move was aborted before ``FreezeShard`` arrived. Adopting the epoch
             # ensures that a delayed ``FreezeShard`` is rejected.
@@ -159,7 +159,7 @@ class GroupMembership(NamedTuple):
     group_id: str
     # The home cluster's id, which changes when that cluster is restored from a backup. Move steps must carry
     # this id. It is "" after this group is restored, until the group is given one again.
-    home_incarnation: str
+    home_cluster_id: str
     status: GroupMembershipStatus
     # Lease ids from this value onward encode their shard, as the id modulo ``SHARDS``.
     first_sharded_lease_id: int = 0
@@ -177,8 +177,8 @@ class GroupShardState:
     """
 
     def __init__(self, membership: GroupMembership, local_shards: Sequence[LocalShardState]) -> None:
-        # Modify only through ``set_shard_state``, which keeps ``_encoded_shards`` and ``served_shard_flags`` in
-        # sync.
+        # Modify only through ``set_shard_state``, which keeps ``_encoded_shards`` and ``served_shard_flags``
+        # in sync.
         self.local_shards = list(local_shards)
         self._encoded_shards = [msgpack.packb(shard_state) for shard_state in local_shards]
         self.set_membership(membership)
@@ -194,7 +194,7 @@ class GroupShardState:
 
     def accepts_move_steps_from(self, home_incarnation: str) -> bool:
         """Return whether the home cluster with this id may move this group's shards."""
-        return self.is_member and self.membership.home_incarnation == home_incarnation
+        return self.is_member and self.membership.home_cluster_id == home_incarnation
 
     def set_shard_state(self, shard: int, shard_state: LocalShardState) -> None:
         self.local_shards[shard] = shard_state
@@ -224,7 +224,7 @@ class GroupShardState:
             # msgpack decodes the enum as a plain int.
             membership = membership._replace(status=GroupMembershipStatus(membership.status))
         else:
-            membership = membership._replace(home_incarnation="", status=GroupMembershipStatus.WAITING)
+            membership = membership._replace(home_cluster_id="", status=GroupMembershipStatus.WAITING)
         return GroupShardState(
             membership, [LocalShardState(_STAGES_BY_VALUE[stage], *rest) for stage, *rest in shard_fields]
         )
@@ -342,7 +342,7 @@ class GroupShardState:
                 f"this cluster was group {self.group_name}, and a restored one has replaced it. Use the "
                 "nodes of that one, and stop these"
             )
-        if self.membership.home_incarnation:
+        if self.membership.home_cluster_id:
             return (
                 f"group {self.group_name} waits for the home cluster to confirm it. All "
                 "groups must be running"

@@ -359,8 +359,9 @@ class StateRestorer(Generic[MachineT]):
         for lease_id, ttl_ms, expires_at_ms, origin in self._consume_records(chunk, _LEASES_SECTION):
             if not all(type(value) is int for value in (lease_id, ttl_ms, expires_at_ms)):
                 raise ValueError("a lease record has a field of the wrong type")
-            # Ids from ``next_id`` onward can't be in use yet. The exception is ids above ``MAX_CLIENT_CHOSEN_ID``,
-            # the limit for REST clients: etcd clients can choose those without advancing ``next_id``.
+            # Ids from ``next_id`` onward can't be in use yet. The exception is ids above
+            # ``MAX_CLIENT_CHOSEN_ID``, the limit for REST clients: etcd clients can choose those without
+            # advancing ``next_id``.
             is_unallocated = leases.next_id <= lease_id <= MAX_CLIENT_CHOSEN_ID
             has_valid_id = lease_id != 0 and lease_id <= MAX_ID and not is_unallocated
             # A lease whose countdown is paused has a sentinel expiry time in the far future.

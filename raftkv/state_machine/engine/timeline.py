@@ -199,8 +199,8 @@ class Timeline:
     ) -> HistoryTimeRange:
         """Return the range of history times that the wall time ``wall_ms`` may refer to.
 
-        After a rewind, the clocks show some times twice, so there may be more than one answer. Set ``is_relative``
-        if ``wall_ms`` was computed from a relative time, such as "5 minutes ago".
+        After a rewind, the clocks show some times twice, so there may be more than one answer. Set
+        ``is_relative`` if ``wall_ms`` was computed from a relative time, such as "5 minutes ago".
         """
         rewinds = self.rewinds
         if behind_ms := self.unrecorded_rewind_ms(wall_now_ms, cluster_time_ms):
@@ -228,7 +228,7 @@ class Timeline:
 
     @staticmethod
     def from_snapshot_values(values: Sequence[int]) -> Timeline:
-        """Rebuild a timeline from the output of ``to_snapshot_values``. Raises ValueError if it is invalid."""
+        """Rebuild a timeline from the output of ``to_snapshot_values``, or raise ValueError."""
         scalar_count = len(fields(Timeline)) - 1
         rewind_width = len(ClockRewind._fields)
         if not values:

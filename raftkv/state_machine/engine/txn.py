@@ -187,7 +187,7 @@ class TxnExecutor:
             for lease_id, delta in key_count_deltas.items()
         ):
             detail = f"not written: a lease can have {max_keys} keys. Use another lease"
-            raise TxnFailed(self._build_rejection(RejectionCode.TOO_COSTLY, detail))
+            raise TxnFailed(self._build_rejection(RejectionCode.WORK_BUDGET_EXCEEDED, detail))
 
     # -- operations ----------------------------------------------------------------------------------------
 

@@ -96,7 +96,7 @@ class IdempotencyTable:
                 f"{len(self)} are stored, for an hour each, and the oldest expires in about {minutes} min"
             )
         detail = f"too many idempotency keys: {reason}. Retry later, or send the request without a key"
-        return RejectionReason(RejectionCode.TOO_MANY_KEYS, detail)
+        return RejectionReason(RejectionCode.TOO_MANY_IDEMPOTENCY_KEYS, detail)
 
     def get(self, scoped_key: str) -> StoredResult | None:
         """Return the key's result, even if it has expired."""

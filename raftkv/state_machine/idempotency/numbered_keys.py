@@ -161,7 +161,7 @@ class NumberedKeyTable:
             self._advance_low_watermark(session, key.low_watermark)
             if key.seq < session.low_watermark:
                 detail = "this copy of the write was not applied: its client is no longer waiting for it"
-                return RejectionReason(RejectionCode.KEY_RELEASED, detail)
+                return RejectionReason(RejectionCode.IDEMPOTENCY_KEY_RELEASED, detail)
             if key.seq in session.results:
                 return session.results[key.seq]
         user = user_of_scoped_key(key.client)
@@ -198,7 +198,7 @@ class NumberedKeyTable:
         lowest_seq_so_far = inf
         for write in islice(writes, max_writes):
             seq = write.seq
-            write_watermark = write.low
+            write_watermark = write.oldest_pending_seq
             lowest_seq_so_far = min(lowest_seq_so_far, seq)
             if seq in new_writes or seq in session.results:
                 # The write is a retry.

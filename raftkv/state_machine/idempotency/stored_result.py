@@ -45,7 +45,9 @@ class StoredResult(NamedTuple):
 
     @staticmethod
     def for_command(time_ms: int, fingerprint: bytes, shard: int | None, result: bytes) -> StoredResult:
-        """Create the record for a single command. ``result`` must be encoded by ``pack_for_idempotency_cache``."""
+        """Create the record for a single command. ``result`` must be encoded by
+        ``pack_for_idempotency_cache``.
+        """
         fingerprint_and_shards = fingerprint if shard is None else fingerprint + bytes([shard])
         return StoredResult(time_ms, fingerprint_and_shards, result)
 

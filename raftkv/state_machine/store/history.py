@@ -46,8 +46,8 @@ _FREE_BATCH_CHANGES = _FREE_BATCH_BYTES // _FREE_COST_PER_CHANGE_BYTES
 _MAX_LAST_COMPACTED_CHANGES = 10_000
 # The memory overhead of one change, in addition to its key and new row.
 _CHANGE_OVERHEAD_BYTES = 80
-# ``extend_with_puts`` joins the rows to checksum them in one call. That copy doesn't pay off for fewer changes
-# than this, whose values may be large.
+# ``extend_with_puts`` joins the rows to checksum them in one call. That copy doesn't pay off for fewer
+# changes than this, whose values may be large.
 _MIN_BULK_CHANGES = 8
 # A read walks back through at most this many changes of a key. It then falls back to scanning forward from
 # the requested revision.

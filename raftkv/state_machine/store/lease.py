@@ -30,8 +30,8 @@ NO_SHARD = -1
 PAUSE_OFFSET_MS = 1 << 62
 # The exception: a paused ``NO_SHARD`` lease reports this fixed expiry time, and its full TTL remains.
 PAUSED_UNSHARDED_EXPIRY_MS = 1 << 63
-# An expiry time above this bound means that the lease is paused. Real times are within ±MAX_UNPAUSED_TIME_MS: they may
-# be negative after conversion from another group's cluster time.
+# An expiry time above this bound means that the lease is paused. Real times are within ±MAX_UNPAUSED_TIME_MS:
+# they may be negative after conversion from another group's cluster time.
 MAX_UNPAUSED_TIME_MS = PAUSE_OFFSET_MS // 2
 
 # Lease ids are signed 64-bit numbers. Only etcd's API uses the whole range.

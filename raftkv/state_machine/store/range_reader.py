@@ -139,7 +139,8 @@ class RangeReader:
         max_bytes: int | None = None,
         keys_only: bool = False,
     ) -> ListingPage:
-        """Read up to ``limit`` items and folders, starting at ``resume_key``: the previous page's ``resume_key``.
+        """Read up to ``limit`` items and folders, starting at ``resume_key``: the previous page's
+        ``resume_key``.
 
         The page ends early if its keys and values would exceed ``max_bytes``, but the first element is exempt
         from that limit. A page with ``is_interrupted`` may be empty even though more keys follow.
@@ -219,8 +220,8 @@ class RangeReader:
 def extract_folder_prefix(key: bytes, prefix: bytes, delimiter: bytes) -> bytes | None:
     """Return a stored key up to and including the first ``delimiter`` after ``prefix``, or None.
 
-    A client key's leading NUL is stored in escaped form, as ``FIRST_CLIENT_KEY``. ``prefix`` and ``delimiter`` are
-    matched against the unescaped key, which must start with ``prefix``.
+    A client key's leading NUL is stored in escaped form, as ``FIRST_CLIENT_KEY``. ``prefix`` and
+    ``delimiter`` are matched against the unescaped key, which must start with ``prefix``.
     """
     client_key = to_client_key(key) if key.startswith(FIRST_CLIENT_KEY) else key
     index = client_key.find(delimiter, len(prefix))

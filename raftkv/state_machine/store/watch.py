@@ -36,9 +36,6 @@ _MAX_CHANGES_PER_POLL = 2_000
 _MAX_LOOKUPS_PER_POLL = 20_000
 # Approximate number of changes scanned per pull.
 _CHANGES_SCANNED_PER_PULL = 2_000
-# A pull never returns part of a revision. If it is still inside one after scanning this many changes, it
-# leaves that revision to a ``_LargeRevisionSearcher``.
-_PULL_SCAN_HARD_LIMIT = 2 * _CHANGES_SCANNED_PER_PULL
 # Once a pull has collected this many bytes of keys and rows, it stops at the end of the current revision.
 _MAX_PULL_BYTES = 64 << 10
 _MAX_WATCHERS_WOKEN_PER_CALL = 32
@@ -196,7 +193,8 @@ class Watcher:
                     return PullResult(changes, has_more=True)
                 current_revision = change_revision
 
-            if current_revision == known_large_revision or scanned_count == _PULL_SCAN_HARD_LIMIT:
+            # A pull never returns part of a revision. One that hasn't ended at twice the scan limit is large.
+            if current_revision == known_large_revision or scanned_count == 2 * _CHANGES_SCANNED_PER_PULL:
                 self._start_large_revision_search(current_revision)
                 earlier_changes = [match for match in changes if match[_REVISION] < current_revision]
                 return PullResult(earlier_changes, has_more=True)

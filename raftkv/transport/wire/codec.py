@@ -117,7 +117,7 @@ def _validate_and_unpack_envelopes(frame: _EnvelopeFrame) -> list[Envelope]:
                 _check_entries(message, envelope.term)
             elif isinstance(message, ChangeMembers) and isinstance(message.change, RegisterIncarnation):
                 # This change records a node's startup. Check the format of the two random ids in it.
-                check_id(message.change.incarnation.directory)
+                check_id(message.change.incarnation.directory_id)
                 check_id(message.change.incarnation.id)
             envelopes.append(Envelope(envelope.sender, envelope.receiver, envelope.term, message))
     except ValueError as error:

@@ -11,7 +11,7 @@ import re
 from collections.abc import Mapping
 from typing import Annotated, Any
 
-from msgspec import Meta, Raw, Struct
+from msgspec import Meta, Raw, Struct, field
 from msgspec.msgpack import Decoder
 
 from raftkv.consensus.types import Incarnation, Name, NodeId, NonNegativeInt, WireStruct
@@ -26,42 +26,49 @@ MAX_STATUS_DEPTH = 8
 _is_address = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s:/\[\]@?#]+):[0-9]{1,5}").fullmatch
 
 
-class Hello(Struct, frozen=True, rename={"cluster_id": "cluster", "node_id": "node"}):
+class Hello(Struct, frozen=True):
     """The first message on a link, which identifies the sender and the intended receiver.
 
-    An *incarnation* is one start of a node. The field names are part of the wire format:
+    An *incarnation* is one start of a node.
 
     - ``version`` and ``max_version``: the oldest and newest supported protocol version.
-    - ``incarnation``: the number of the sender's current incarnation, which increases with each start.
+    - ``incarnation_number``: the number of the sender's current incarnation, which increases with each start.
     - ``client_url``: the URL that the sender advertises to clients.
     - ``peer_address``: the address at which the sender listens for peers, or "" if it advertises none.
-    - ``moved``: whether the sender's address differs from the one in its list of members.
-    - ``directory``: the id of the sender's data directory, or "" if it reports none.
-    - ``runs``: the sender's recent incarnations in that directory, as (number, random id) pairs.
+    - ``has_address_changed``: whether the sender's address differs from the one in its list of members.
+    - ``directory_id``: the id of the sender's data directory, or "" if it reports none.
+    - ``recent_incarnations``: the sender's recent incarnations in that directory, as (number, random id)
+      pairs.
     - ``last_index``: the last index of the sender's log. While the sender is being repaired after losing its
       log, this is the greater of the current log's and the lost log's last index.
     """
 
     version: NonNegativeInt
-    cluster_id: Name
-    node_id: NodeId
+    cluster_id: Name = field(name="cluster")
+    node_id: NodeId = field(name="node")
     receiver: NodeId
-    incarnation: NonNegativeInt
+    incarnation_number: NonNegativeInt = field(name="incarnation")
     client_url: Annotated[str, Meta(max_length=2048)]
     # 0 means the same as ``version``.
     max_version: NonNegativeInt = 0
     # A host name has at most 253 characters.
     peer_address: Annotated[str, Meta(max_length=300)] = ""
-    moved: bool = False
-    directory: Annotated[str, Meta(pattern=r"^[A-Za-z0-9._-]{0,64}\Z")] = ""
-    runs: Annotated[tuple[tuple[NonNegativeInt, Name], ...], Meta(max_length=1024)] = ()
+    has_address_changed: bool = field(default=False, name="moved")
+    directory_id: Annotated[str, Meta(pattern="^[A-Za-z0-9._-]{0,64}\\Z")] = field(
+        default="", name="directory"
+    )
+    recent_incarnations: Annotated[tuple[tuple[NonNegativeInt, Name], ...], Meta(max_length=1024)] = field(
+        default=(), name="runs"
+    )
     last_index: NonNegativeInt = 0
 
     @property
     def current_incarnation(self) -> Incarnation:
-        """The sender's current incarnation. Its id is "" if ``runs`` doesn't list it."""
-        ids_by_number = dict(self.runs)
-        return Incarnation(self.directory, self.incarnation, ids_by_number.get(self.incarnation, ""))
+        """The sender's current incarnation. Its id is "" if ``recent_incarnations`` doesn't list it."""
+        ids_by_number = dict(self.recent_incarnations)
+        return Incarnation(
+            self.directory_id, self.incarnation_number, ids_by_number.get(self.incarnation_number, "")
+        )
 
     @property
     def version_range(self) -> tuple[int, int]:

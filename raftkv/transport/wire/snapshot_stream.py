@@ -59,7 +59,7 @@ class SnapshotOffer(WireStruct, frozen=True):
     # Identifies the last log entry that the snapshot includes.
     meta: SnapshotMeta
     # The snapshot's encoded cluster membership.
-    extra: bytes
+    encoded_membership: bytes
 
 
 _OFFER_DECODER = Decoder(SnapshotOffer)

@@ -44,10 +44,12 @@ def hello(node: str = "n2", **fields: Any) -> Hello:
         "cluster_id": "c1",
         "node_id": node,
         "receiver": "n1",
-        "incarnation": 1,
+        "incarnation_number": 1,
         "client_url": f"http://{node}:8001",
     }
-    return Hello(**{**sound, **fields, "runs": tuple(fields.get("runs", {}).items())})
+    return Hello(
+        **{**sound, **fields, "recent_incarnations": tuple(fields.get("recent_incarnations", {}).items())}
+    )
 
 
 def envelope(sender: str, receiver: str, number: int = 0, message: Message | None = None) -> Envelope:
@@ -65,7 +67,7 @@ class Node:
         port: int = 0,
         limits: LinkLimits = QUICK,
         cluster: str = "c1",
-        incarnation: int = 1,
+        incarnation_number: int = 1,
         hints: dict[str, str] | None = None,
         certificates: CertificateReloader | None = None,
         **more: Any,
@@ -78,7 +80,7 @@ class Node:
         self.acknowledged = 0  # by any peer
         self.bulk_up: list[NodeId] = []
         self.network = PeerNetwork(
-            identity(name, cluster=cluster, incarnation=incarnation, **more),
+            identity(name, cluster=cluster, incarnation_number=incarnation_number, **more),
             PeerCallbacks(
                 on_envelopes=self.frames.append,
                 on_peer_lost=self.lost.append,

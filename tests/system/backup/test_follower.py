@@ -42,7 +42,7 @@ def read_log(*nodes: RestNode) -> LogExcerpt:
 def test_the_log_counts_as_compacted_only_if_no_own_node_has_it(nodes: list[RestNode]) -> None:
     new, old, stranger = nodes
     new.service.barrier_error = RevisionCompacted("gone")
-    assert read_log(new, stranger, old).previous.index == 7
+    assert read_log(new, stranger, old).previous_position.index == 7
     with pytest.raises(RevisionCompacted):
         read_log(new, stranger)
     stranger.service.barrier_error = RevisionCompacted("gone")

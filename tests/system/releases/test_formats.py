@@ -160,7 +160,7 @@ def test_the_archive_is_read(store: Path, tmp_path: Path) -> None:
         with closing(ArchiveFile(copy, cluster_id)) as archive:
             archive.read_key_history(b"config/color", before=1_000, limit=10)
             assert archive.loss is not None
-            assert (archive.loss.cause, archive.loss.is_cluster_wide) == (LossCause.MISSED, True)
+            assert (archive.loss.cause, archive.loss.is_cluster_wide) == (LossCause.NEVER_RECEIVED, True)
 
 
 @backups

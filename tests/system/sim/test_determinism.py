@@ -14,7 +14,8 @@ from tests.support.waiting import DEADLINE_S
 from tools.shared_client import queue_run
 from tools.shared_client import run as shared_clients
 
-# These are the arguments of ``simulate_seed``: the seed, its faults, the consensus, the groups, and the history.
+# These are the arguments of ``simulate_seed``: the seed, its faults, the consensus, the groups, and the
+# history.
 RUNS = (
     (0, None, "raft", 1, False),
     (8, None, "raft", 1, False),

@@ -603,7 +603,7 @@ async def test_the_change_at_the_end_of_a_purged_gap_gets_its_old_value_back(
     await node.archive.flush()
     with node.file._transaction():
         node.file._delete_through_revision(end - 1, node.wall_ms)
-        node.file._record_loss(LossCause.SPACE, node.wall_ms)
+        node.file._record_loss(LossCause.NO_SPACE, node.wall_ms)
     task = fetching(node, thinned, whole)
     await advance(3000)
     task.cancel()

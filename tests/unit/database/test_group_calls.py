@@ -60,10 +60,10 @@ def test_results_have_the_released_fields() -> None:
     """Results are sent as arrays, so the order of their fields is part of the protocol."""
     assert (
         " ".join(GroupStateResponse._fields)
-        == "cluster_id urls held restored_revision version accounts_version"
+        == "cluster_id urls encoded_shard_state restored_revision table_version accounts_version"
     )
     assert " ".join(ShardRowChunk._fields) == "rows leases revision time_ms next_cursor is_last"
-    assert " ".join(ShardMetadataPage._fields) == "chunks next_cursor frozen next_lease"
+    assert " ".join(ShardMetadataPage._fields) == "chunks next_cursor frozen_at_by_shard next_lease_id"
 
 
 async def test_a_client_sends_the_name_and_the_arguments() -> None:

@@ -113,7 +113,11 @@ async def test_the_log_comes_in_parts_until_it_is_compacted(
         )
         assert part.entries + rest.entries == log.slice(Index(last - 4), 1 << 30)
         assert [(each.has_more, each.until_ms) for each in (part, rest)] == [(True, 499), (False, 900)]
-        assert (none.entries, none.previous, rest.previous) == ((), rest.last_position, part.last_position)
+        assert (none.entries, none.previous_position, rest.previous_position) == (
+            (),
+            rest.last_position,
+            part.last_position,
+        )
         with pytest.raises(BadRequest, match="doesn't exist"):
             read_log_excerpt(node.replica, node.machine, Index(last + 1), 900)
 
@@ -121,7 +125,7 @@ async def test_the_log_comes_in_parts_until_it_is_compacted(
         await node.snapshots.take_snapshot()
         assert read_log_excerpt(node.replica, node.machine, part.last_position.index, 900) == rest
         with pytest.raises(RevisionCompacted):
-            read_log_excerpt(node.replica, node.machine, part.previous.index, 900)
+            read_log_excerpt(node.replica, node.machine, part.previous_position.index, 900)
 
 
 def test_no_log_is_kept_for_a_backup_that_stands_still() -> None:

@@ -317,14 +317,14 @@ async def test_an_empty_node_under_a_member_s_id_says_how_it_is_let_in() -> None
     with capture_logs() as lines:
         await process.look_for(1)
         assert lines == []
-        process.rejecting[N2] = (CloseCode.WRONG_DATA, "another data directory is registered for it")
+        process.rejecting[N2] = (CloseCode.DATA_DIR_CONFLICT, "another data directory is registered for it")
         await process.look_for(5)
     assert [line["run"] for line in lines] == ["raftkv member remove n1; raftkv member add n1 a:1"]
 
 
 async def test_a_node_that_adds_itself_advises_no_commands() -> None:
     process = Process(NO_MEMBERS, add_self=True)
-    process.rejecting[N2] = (CloseCode.WRONG_DATA, "another data directory is registered for it")
+    process.rejecting[N2] = (CloseCode.DATA_DIR_CONFLICT, "another data directory is registered for it")
     with capture_logs() as lines:
         process.members.start()
         await process.look_for(1)

@@ -21,7 +21,7 @@ from raftkv.transport.hello import CloseCode
 from tests.support.virtual_time import advance
 
 N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
-WRONG_DATA = (CloseCode.WRONG_DATA, "older copy")
+WRONG_DATA = (CloseCode.DATA_DIR_CONFLICT, "older copy")
 
 
 class Process:

@@ -199,7 +199,9 @@ def test_the_documented_numbers_of_keys_are_deleted_at_once(
     driven.machine.work_limit //= 100
     for number in range(keys + 100):
         driven.do(encode_put(b"session/%05d" % number, b"", ttl_ms=ttl_ms))
-    assert driven.do(encoded(EtcdDelete(b"s", b"t", with_previous))).reason == RejectionCode.TOO_COSTLY
+    assert (
+        driven.do(encoded(EtcdDelete(b"s", b"t", with_previous))).reason == RejectionCode.WORK_BUDGET_EXCEEDED
+    )
     assert driven.do(encoded(EtcdDelete(b"session/00100", b"t", with_previous))).count == keys
 
 

@@ -59,9 +59,9 @@ def test_whatever_others_do_a_key_lasts_its_hour(monkeypatch: pytest.MonkeyPatch
         driven.time_ms += 1_000
         results.append(reason_of(once(driven, f"other {number}")))
     assert results[0] is None
-    assert results[-1] is RejectionCode.TOO_MANY_KEYS
+    assert results[-1] is RejectionCode.TOO_MANY_IDEMPOTENCY_KEYS
     done = results.count(None)
-    assert results == [None] * done + [RejectionCode.TOO_MANY_KEYS] * (100 - done)
+    assert results == [None] * done + [RejectionCode.TOO_MANY_IDEMPOTENCY_KEYS] * (100 - done)
     driven.time_ms = idempotency_keys.RETENTION_MS - 1
     assert once(driven, "payment") == first
     assert counted(driven) == 1 + done, "what is rejected isn't done"
@@ -92,14 +92,17 @@ def test_a_clients_keys_are_released_by_its_next_write() -> None:
     assert reason_of(once(driven, format_sequenced_key(ONE, 3, 3))) is None
     assert [len(row.results) for row in driven.machine.client_sessions.export_sessions()] == [1]
     for late in (1, 2):  # a copy that was held up, or a write that the client has given up
-        assert reason_of(once(driven, format_sequenced_key(ONE, late, 1))) is RejectionCode.KEY_RELEASED
+        assert (
+            reason_of(once(driven, format_sequenced_key(ONE, late, 1)))
+            is RejectionCode.IDEMPOTENCY_KEY_RELEASED
+        )
     assert counted(driven) == 3
 
 
 def test_a_write_that_was_given_up_before_it_arrived_is_never_applied() -> None:
     driven = Driven()
     once(driven, format_sequenced_key(ONE, 6, 6))
-    assert reason_of(once(driven, format_sequenced_key(ONE, 5, 5))) is RejectionCode.KEY_RELEASED
+    assert reason_of(once(driven, format_sequenced_key(ONE, 5, 5))) is RejectionCode.IDEMPOTENCY_KEY_RELEASED
     assert counted(driven) == 1
 
 
@@ -108,7 +111,7 @@ def test_clients_and_users_have_room_of_their_own(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(idempotency_numbers, "MAX_CLIENTS", 1)
     driven = Driven()
     assert reason_of(once(driven, "a user's")) is None
-    assert reason_of(once(driven, "another user's")) is RejectionCode.TOO_MANY_KEYS
+    assert reason_of(once(driven, "another user's")) is RejectionCode.TOO_MANY_IDEMPOTENCY_KEYS
     for number in range(1, 1_000):  # however many one client writes
         assert reason_of(once(driven, format_sequenced_key(ONE, number, number))) is None
     assert reason_of(once(driven, format_sequenced_key(OTHER, 1, 1))) is RejectionCode.TOO_MANY_CLIENTS
@@ -213,5 +216,5 @@ def test_a_write_that_a_later_one_of_its_entry_gives_up_is_released() -> None:
     driven, put = Driven(), encode_put(b"k", b"v")
     numbers = [(1, 0), (2, 1), (4, 0), (3, 2)]
     found = driven.do_all([numbered_write("", ONE, seq, behind, put) for seq, behind in numbers])
-    assert list(map(reason_of, found)) == [None, None, None, RejectionCode.KEY_RELEASED]
+    assert list(map(reason_of, found)) == [None, None, None, RejectionCode.IDEMPOTENCY_KEY_RELEASED]
     assert [list(dict(row.results)) for row in driven.machine.client_sessions.export_sessions()] == [[4]]

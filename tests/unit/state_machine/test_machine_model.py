@@ -231,7 +231,7 @@ def test_once_is_once() -> None:
     assert driven.do(encode_once("payment", b"print", command)) == first
     other = driven.do(encode_once("payment", b"other", command))
     assert isinstance(other, RejectedResult)
-    assert other.reason is RejectionCode.KEY_REUSED
+    assert other.reason is RejectionCode.IDEMPOTENCY_KEY_REUSED
     driven.time_ms += 3_600_000
     assert driven.do(encode_once("payment", b"other", command)).results[0] == IncrementResult(4, 3, 2)
 

@@ -72,7 +72,7 @@ class Costed(Driven):
         result = self.do(command)
         if not isinstance(result, RejectedResult):
             return False
-        assert result.reason is RejectionCode.TOO_COSTLY
+        assert result.reason is RejectionCode.WORK_BUDGET_EXCEEDED
         assert before == (self.machine.store.revision, self.machine.checksum, len(self.machine.store))
         assert self.work <= limit
         return True

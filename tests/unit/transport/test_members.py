@@ -206,7 +206,7 @@ def test_no_node_is_its_own_peer() -> None:
 
 # -- whose data directory it is ----------------------------------------------------------------------------
 
-DISK = {"directory": "d1", "incarnation": 7, "runs": {6: "f", 7: "g"}}
+DISK = {"directory_id": "d1", "incarnation_number": 7, "recent_incarnations": {6: "f", 7: "g"}}
 REGISTERED = Incarnation("d1", 7, "g")
 
 
@@ -223,11 +223,11 @@ async def says(node: Node, **fields: Any) -> CloseCode | None:
     ("fields", "is_rejected"),
     [
         (DISK, False),
-        ({**DISK, "incarnation": 8, "runs": {7: "g", 8: "h"}}, False),
-        ({**DISK, "directory": "d2"}, True),
-        ({**DISK, "incarnation": 6, "runs": {6: "f"}}, True),
-        ({**DISK, "runs": {6: "f", 7: "x"}}, True),
-        ({**DISK, "incarnation": 8, "runs": {7: "x", 8: "h"}}, True),
+        ({**DISK, "incarnation_number": 8, "recent_incarnations": {7: "g", 8: "h"}}, False),
+        ({**DISK, "directory_id": "d2"}, True),
+        ({**DISK, "incarnation_number": 6, "recent_incarnations": {6: "f"}}, True),
+        ({**DISK, "recent_incarnations": {6: "f", 7: "x"}}, True),
+        ({**DISK, "incarnation_number": 8, "recent_incarnations": {7: "x", 8: "h"}}, True),
     ],
 )
 async def test_only_the_registered_data_directory_is_let_in(
@@ -237,7 +237,7 @@ async def test_only_the_registered_data_directory_is_let_in(
     one = Node("n1", {"n2": NOWHERE})
     one.network.set_peers({N2: NOWHERE}, incarnations={N2: REGISTERED})
     async with running(one):
-        assert await says(one, **fields) == (CloseCode.WRONG_DATA if is_rejected else None)
+        assert await says(one, **fields) == (CloseCode.DATA_DIR_CONFLICT if is_rejected else None)
 
 
 async def test_a_later_start_is_known_from_its_link_before_it_is_registered() -> None:
@@ -246,18 +246,24 @@ async def test_a_later_start_is_known_from_its_link_before_it_is_registered() ->
     async with running(one):
         assert await says(one, **DISK) is None
         await until(lambda: one.lost == [N2])
-        assert await says(one, directory="d1", incarnation=6, runs={6: "f"}) is CloseCode.WRONG_DATA
-        assert await says(one, **{**DISK, "runs": {6: "f", 7: "other"}}) is CloseCode.WRONG_DATA
+        assert (
+            await says(one, directory_id="d1", incarnation_number=6, recent_incarnations={6: "f"})
+            is CloseCode.DATA_DIR_CONFLICT
+        )
+        assert (
+            await says(one, **{**DISK, "recent_incarnations": {6: "f", 7: "other"}})
+            is CloseCode.DATA_DIR_CONFLICT
+        )
         # The log says that the other of two copies is the member.
         one.network.set_peers({N2: NOWHERE}, incarnations={N2: Incarnation("d1", 7, "other")})
-        assert await says(one, **{**DISK, "runs": {6: "f", 7: "other"}}) is None
+        assert await says(one, **{**DISK, "recent_incarnations": {6: "f", 7: "other"}}) is None
 
 
 async def test_a_copy_that_was_started_beside_the_member_does_not_take_its_place() -> None:
     """A copy that was taken while the member ran counts one start more, and may be gone again soon."""
     one = Node("n1", {"n2": NOWHERE})
     one.network.set_peers({N2: NOWHERE}, incarnations={N2: REGISTERED})
-    copy = {"directory": "d1", "incarnation": 8, "runs": {7: "g", 8: "copy"}}
+    copy = {"directory_id": "d1", "incarnation_number": 8, "recent_incarnations": {7: "g", 8: "copy"}}
     async with running(one):
         assert await says(one, **DISK) is None
         assert await says(one, **copy) is None, "as after a restart"
@@ -271,10 +277,17 @@ async def test_a_copy_that_was_started_beside_the_member_does_not_take_its_place
         await until(
             lambda: one.network._registry.get_known_peer_state(N2).last_connected_incarnation == REGISTERED
         )
-        assert await says(one, **copy) is CloseCode.WRONG_DATA
-        again = {"directory": "d1", "incarnation": 9, "runs": {7: "g", 8: "copy", 9: "i"}}
-        assert await says(one, **again) is CloseCode.WRONG_DATA
-        assert await says(one, directory="d1", incarnation=8, runs={7: "g", 8: "h"}) is None
+        assert await says(one, **copy) is CloseCode.DATA_DIR_CONFLICT
+        again = {
+            "directory_id": "d1",
+            "incarnation_number": 9,
+            "recent_incarnations": {7: "g", 8: "copy", 9: "i"},
+        }
+        assert await says(one, **again) is CloseCode.DATA_DIR_CONFLICT
+        assert (
+            await says(one, directory_id="d1", incarnation_number=8, recent_incarnations={7: "g", 8: "h"})
+            is None
+        )
         one.network.set_peers({N2: NOWHERE}, incarnations={N2: Incarnation("d1", 8, "copy")})
         assert await says(one, **copy) is None, "the log decides"
 
@@ -286,13 +299,16 @@ async def test_one_whose_log_lacks_what_it_acknowledged_is_rejected() -> None:
         assert await says(one, **DISK, last_index=120) is None
         await until(lambda: one.lost == [N2])
         one.acknowledged = 110
-        later = {"directory": "d1", "incarnation": 8, "runs": {7: "g", 8: "h"}}
-        assert await says(one, **later, last_index=109) is CloseCode.WRONG_DATA
+        later = {"directory_id": "d1", "incarnation_number": 8, "recent_incarnations": {7: "g", 8: "h"}}
+        assert await says(one, **later, last_index=109) is CloseCode.DATA_DIR_CONFLICT
         assert await says(one, **later, last_index=110) is None
 
 
 async def test_a_link_from_a_copy_ends_when_the_log_says_so() -> None:
-    one, two = Node("n1", {}), Node("n2", {"n1": NOWHERE}, directory="d1", incarnation=7, runs={7: "x"})
+    one, two = (
+        Node("n1", {}),
+        Node("n2", {"n1": NOWHERE}, directory_id="d1", incarnation_number=7, recent_incarnations={7: "x"}),
+    )
     async with running(two), running(one):
         one.set_peers(two)
         two.set_peers(one)
@@ -300,7 +316,7 @@ async def test_a_link_from_a_copy_ends_when_the_log_says_so() -> None:
         one.network.set_peers({N2: two.address}, incarnations={N2: REGISTERED})
         await until(lambda: N1 in two.network.get_rejections())
         code, reason = two.network.get_rejections()[N1]
-        assert code is CloseCode.WRONG_DATA
+        assert code is CloseCode.DATA_DIR_CONFLICT
         assert "started from a copy" in reason
         one.network.set_peers({N2: two.address}, incarnations={N2: Incarnation("d1", 7, "x")})
         await until(lambda: not two.network.get_rejections())
@@ -308,7 +324,10 @@ async def test_a_link_from_a_copy_ends_when_the_log_says_so() -> None:
 
 async def test_links_that_a_peer_begins_and_rejects_are_not_logged_each_time() -> None:
     """A rejected node goes on for days, and its peers try again every second."""
-    one, two = Node("n1", {}), Node("n2", {"n1": NOWHERE}, directory="d1", incarnation=7, runs={7: "x"})
+    one, two = (
+        Node("n1", {}),
+        Node("n2", {"n1": NOWHERE}, directory_id="d1", incarnation_number=7, recent_incarnations={7: "x"}),
+    )
     async with running(two), running(one):
         one.network.set_peers({N2: two.address}, incarnations={N2: REGISTERED})
         two.set_peers(one)

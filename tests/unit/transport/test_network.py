@@ -109,7 +109,7 @@ async def test_the_latest_status_goes_out_again_on_a_new_link() -> None:
         one.network.publish_status({"run": 1})
         await until(lambda: two.network.get_peer_views()[0].status == {"run": 1})
         await two.network.close()
-        again = Node("n2", {"n1": one.address}, port=two.port, incarnation=2)
+        again = Node("n2", {"n1": one.address}, port=two.port, incarnation_number=2)
         async with running(again):
             await until(lambda: again.network.get_peer_views()[0].status == {"run": 1})
 
@@ -125,7 +125,7 @@ async def test_a_closed_peer_is_lost_once_and_found_again() -> None:
         assert two.lost == []  # it left by itself
         one.network.send([envelope("n1", "n2", 1)])  # to nobody: dropped, not kept
         assert one.network.count_dropped_messages() == {N2: 1}
-        again = Node("n2", {"n1": one.address}, port=two.port, incarnation=2)
+        again = Node("n2", {"n1": one.address}, port=two.port, incarnation_number=2)
         async with running(again):
             await until(lambda: one.connected() and again.connected())
             one.network.send([envelope("n1", "n2", 2)])
@@ -267,7 +267,7 @@ async def test_the_next_run_of_a_peer_is_a_loss_of_the_last() -> None:
     one = Node("n1", {"n2": NOWHERE})
     async with running(one), raw_link(one) as first, raw_link(one) as second:
         await greeted(first)
-        await greeted(second, incarnation=2)
+        await greeted(second, incarnation_number=2)
         await until(lambda: len(one.changes) == 3)
         assert one.lost == [N2]
         assert one.changes == [("n2", "in", True), ("n2", "in", False), ("n2", "in", True)]
@@ -276,8 +276,8 @@ async def test_the_next_run_of_a_peer_is_a_loss_of_the_last() -> None:
 async def test_emptied_peer_with_same_incarnation_is_reported_as_lost() -> None:
     node = Node("n1", {"n2": NOWHERE})
     async with running(node), raw_link(node) as first, raw_link(node) as second:
-        await greeted(first, directory="original")
-        await greeted(second, directory="emptied")
+        await greeted(first, directory_id="original")
+        await greeted(second, directory_id="emptied")
         await until(lambda: len(node.changes) == 3)
         assert node.lost == [N2]
 

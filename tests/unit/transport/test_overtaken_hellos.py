@@ -17,8 +17,12 @@ from tests.support.transport.nodes import NOWHERE, Node, close_of, greeted, hell
 from tests.support.waiting import until
 
 N2 = NodeId("n2")
-RUN: dict[str, Any] = {"directory": "d1", "incarnation": 7, "runs": {7: "g"}}
-NEXT_RUN: dict[str, Any] = {"directory": "d1", "incarnation": 8, "runs": {7: "g", 8: "h"}}
+RUN: dict[str, Any] = {"directory_id": "d1", "incarnation_number": 7, "recent_incarnations": {7: "g"}}
+NEXT_RUN: dict[str, Any] = {
+    "directory_id": "d1",
+    "incarnation_number": 8,
+    "recent_incarnations": {7: "g", 8: "h"},
+}
 
 
 @asynccontextmanager
@@ -63,14 +67,14 @@ async def test_a_busy_follower_gets_all_its_connections() -> None:
 async def test_a_process_that_was_set_back_is_rejected() -> None:
     """A virtual machine that is restored with its memory continues the same run."""
     async with leader() as one, raw_link(one) as socket:
-        assert await rejection_of(socket, **RUN, last_index=9) == CloseCode.WRONG_DATA
+        assert await rejection_of(socket, **RUN, last_index=9) == CloseCode.DATA_DIR_CONFLICT
 
 
 async def test_a_new_run_must_have_all_that_is_acknowledged() -> None:
     """It has no other connection, so the acknowledgement is that of the run before it."""
     async with leader() as one, raw_link(one) as socket:
         one.acknowledged = 11
-        assert await rejection_of(socket, **NEXT_RUN, last_index=10) == CloseCode.WRONG_DATA
+        assert await rejection_of(socket, **NEXT_RUN, last_index=10) == CloseCode.DATA_DIR_CONFLICT
 
 
 async def test_the_last_hello_of_a_run_does_not_make_the_next_run_a_copy() -> None:
@@ -88,4 +92,4 @@ async def test_a_run_is_an_older_copy_only_if_it_connects_after_the_next_is_know
         fields = {**RUN, "last_index": 10, "peer_address": NOWHERE}
         assert await rejection_of(late, **fields) == CloseCode.STOPPING
         async with raw_link(one) as again:
-            assert await rejection_of(again, **fields) == CloseCode.WRONG_DATA
+            assert await rejection_of(again, **fields) == CloseCode.DATA_DIR_CONFLICT

@@ -44,12 +44,12 @@ REFUSALS: list[tuple[dict[str, Any], CloseCode, str]] = [
     ({"cluster_id": "c2"}, CloseCode.WRONG_CLUSTER, "n1 belongs to cluster c1, not c2"),
     (
         {"node": "n1"},
-        CloseCode.OWN_ID,
+        CloseCode.DUPLICATE_NODE_ID,
         "n1 is this node's own id: two nodes have it, or it connected to itself",
     ),
     (
         {"node": "n1", "receiver": "n2"},
-        CloseCode.OWN_ID,
+        CloseCode.DUPLICATE_NODE_ID,
         "n1 has the address of the member n2. If it replaces n2, run: raftkv member remove n2",
     ),
     ({"receiver": "n3"}, CloseCode.WRONG_NODE, "this is n1, not n3"),
@@ -135,7 +135,7 @@ async def test_a_node_that_calls_itself() -> None:
             attempts = count_attempts(one)
             await until(lambda: len(attempts) >= 3)
     assert [line["code"] for line in lines if line["event"] == "Rejected by peer, retrying"] == [
-        CloseCode.OWN_ID
+        CloseCode.DUPLICATE_NODE_ID
     ]
     assert one.changes == []
 
@@ -333,7 +333,7 @@ async def test_an_identity_that_could_not_be_sent_is_refused_at_once() -> None:
     with pytest.raises(WireError, match=r"invalid hello: .*\.node"):
         Node("n 1", {})
     with pytest.raises(WireError, match=r"invalid hello: .*\.incarnation"):
-        Node("n1", {}, incarnation=2**63)
+        Node("n1", {}, incarnation_number=2**63)
 
 
 @pytest.mark.parametrize(

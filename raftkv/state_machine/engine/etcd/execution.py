@@ -54,9 +54,9 @@ def execute(state: MachineState, command: EtcdCommand, budget: WorkBudget) -> Sl
                 raise make_malformed_error("0 isn't the id of a lease")
             return txn.grant_lease(command.ttl_ms, command.lease)
         case EtcdAlarm():
-            if not command.alarm:
+            if not command.alarm_type:
                 raise make_malformed_error("0 isn't a type of alarm")
-            alarm = command.member, command.alarm
+            alarm = command.member_id, command.alarm_type
             other_alarms = [active_alarm for active_alarm in etcd.alarms if active_alarm != alarm]
             etcd.alarms = [*other_alarms, alarm][-MAX_ALARMS:] if command.is_raised else other_alarms
         case EtcdLogin():

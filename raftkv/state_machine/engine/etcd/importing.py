@@ -60,8 +60,8 @@ def execute_import_command(state: MachineState, command: EtcdImport, budget: Wor
     """Apply one part of an import. On ``TxnFailed`` or ``BudgetExceeded``, the state is unchanged."""
     last_import = state.etcd.last_import
     store = state.store
-    import_id = command.id
-    part_number = command.number
+    import_id = command.import_id
+    part_number = command.part_number
     part = command.part
     is_finish = isinstance(part, FinishImport)
     # If the importer is no longer running, another process can finish the import without knowing its id.

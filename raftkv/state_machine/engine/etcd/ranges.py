@@ -144,9 +144,9 @@ class RangeCollector:
         _, row = key_and_row
         create_revision, mod_revision, _, _ = unpack_header(row)
         # A maximum of 0 means no upper bound.
-        if not query.min_mod <= mod_revision <= (query.max_mod or MAX_REVISION):
+        if not query.min_mod_revision <= mod_revision <= (query.max_mod_revision or MAX_REVISION):
             return False
-        return query.min_create <= create_revision <= (query.max_create or MAX_REVISION)
+        return query.min_create_revision <= create_revision <= (query.max_create_revision or MAX_REVISION)
 
     def _sort_key(self, row: bytes) -> Any:
         """Return a row's sort key. It is negated for a descending order, so the lowest comes first.

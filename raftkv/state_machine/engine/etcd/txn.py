@@ -51,8 +51,9 @@ ResolvedOperation = EtcdPut | EtcdDelete | EtcdRange | ResolvedBranch
 class EtcdTxnExecutor(TxnExecutor):
     """Executes one transaction with etcd's semantics.
 
-    Call ``resolve_branches``, pass its result to ``execute_resolved_operation``, and then call ``commit``. Until then,
-    writes are buffered in ``_overlay``. Each operation spends its estimated CPU cost from ``_budget``.
+    Call ``resolve_branches``, pass its result to ``execute_resolved_operation``, and then call ``commit``.
+    Until then, writes are buffered in ``_overlay``. Each operation spends its estimated CPU cost from
+    ``_budget``.
     """
 
     def resolve_branches(

@@ -104,9 +104,9 @@ class ShardMetadataPage(NamedTuple):
     # The start of the next page, or None on the last page.
     next_cursor: Any
     # For each shard, the (revision, time) at which it was frozen.
-    frozen: dict[int, tuple[int, int]]
+    frozen_at_by_shard: dict[int, tuple[int, int]]
     # The source's next lease id.
-    next_lease: int
+    next_lease_id: int
 
 
 class ShardNotFrozenError(Exception):

@@ -43,17 +43,17 @@ def execute_membership_step(
         raise ValueError("the step doesn't name a home cluster")
     match step:
         case steps.BeginSharding():
-            return _initialize_home_cluster(state, home_cluster_id, step.group, tuple(step.urls))
+            return _initialize_home_cluster(state, home_cluster_id, step.group_name, tuple(step.node_urls))
         case steps.JoinStore():
             membership = GroupMembership(
-                name=step.group,
+                name=step.group_name,
                 store_id=step.store_id,
                 group_id=step.group_id,
-                home_incarnation=home_cluster_id,
+                home_cluster_id=home_cluster_id,
                 status=GroupMembershipStatus.WAITING,
-                first_sharded_lease_id=step.first_lease,
+                first_sharded_lease_id=step.first_sharded_lease_id,
             )
-            return _join_sharded_store(state, membership, step.revision)
+            return _join_sharded_store(state, membership, step.start_revision)
         case steps.BecomeHomeCluster():
             return _take_over_as_home(state, home_cluster_id, step.table)
     # The remaining steps require the cluster to be a group already.
@@ -67,7 +67,7 @@ def execute_membership_step(
         case steps.SwitchHomeCluster():
             return _switch_home_cluster(state, group.membership, home_cluster_id, step)
         case steps.ConfirmGroup() | steps.LeaveStore():
-            if not _is_step_current(group.membership, home_cluster_id, step.changed_at):
+            if not _is_step_current(group.membership, home_cluster_id, step.expected_membership_revision):
                 return "the group's membership has changed in the meantime"
             if isinstance(step, steps.ConfirmGroup):
                 return _confirm_group(state, group, step.epochs, step.stages)
@@ -90,7 +90,7 @@ def _initialize_home_cluster(
         group_name,
         store_id=home_cluster_id,
         group_id=home_cluster_id,
-        home_incarnation=home_cluster_id,
+        home_cluster_id=home_cluster_id,
         status=GroupMembershipStatus.MEMBER,
         first_sharded_lease_id=first_sharded_lease_id,
     )
@@ -99,7 +99,7 @@ def _initialize_home_cluster(
     if rejection := _initialize_group_state(state, membership, _INITIAL_HOME_SHARD_STATE):
         return rejection
     table = ShardOwnerTable(
-        home=group_name,
+        home_group_name=group_name,
         groups={group_name: GroupEntry(id=home_cluster_id, cluster_id=home_cluster_id, urls=urls)},
         owners=[ShardOwnership(group_name)] * SHARDS,
         store_id=home_cluster_id,
@@ -138,7 +138,7 @@ def _take_over_as_home(state: MachineState, home_cluster_id: str, encoded_table:
     """Make this cluster the home cluster, after it was restored from a backup that predates sharding."""
     try:
         table = ShardOwnerTable.decode(encoded_table)
-        name = table.home
+        name = table.home_group_name
         store_id = table.store_id
         group_id = table.groups[name].id
         first_sharded_lease_id = int(table.first_sharded_lease_id)
@@ -173,7 +173,7 @@ def _reject_unless_retry(group: GroupShardState, requested: GroupMembership) -> 
     is_retry = (
         current.name == requested.name
         and current.group_id == requested.group_id
-        and current.home_incarnation == requested.home_incarnation
+        and current.home_cluster_id == requested.home_cluster_id
     )
     return None if is_retry else f"this is group {current.name} already"
 
@@ -206,18 +206,21 @@ def _has_client_chosen_lease_ids(state: MachineState) -> bool:
 def _switch_home_cluster(
     state: MachineState, current: GroupMembership, home_cluster_id: str, step: steps.SwitchHomeCluster
 ) -> str | None:
-    is_retry = current.home_incarnation == home_cluster_id and current.store_id == step.store_id
+    is_retry = current.home_cluster_id == home_cluster_id and current.store_id == step.store_id
     if not is_retry:
-        if current.status is GroupMembershipStatus.REPLACED or current.home_incarnation != step.former:
+        if (
+            current.status is GroupMembershipStatus.REPLACED
+            or current.home_cluster_id != step.former_home_cluster_id
+        ):
             return "another home cluster has claimed the group in the meantime"
-        _update_membership(state, current._replace(home_incarnation=home_cluster_id, store_id=step.store_id))
-    _advance_revision_and_lease_ids(state, step.revision)
+        _update_membership(state, current._replace(home_cluster_id=home_cluster_id, store_id=step.store_id))
+    _advance_revision_and_lease_ids(state, step.start_revision)
     return None
 
 
 def _is_step_current(membership: GroupMembership, sender_cluster_id: str, expected_revision: int) -> bool:
     """Return whether a step is from the current home cluster, and based on the current membership."""
-    is_from_home = sender_cluster_id != "" and membership.home_incarnation == sender_cluster_id
+    is_from_home = sender_cluster_id != "" and membership.home_cluster_id == sender_cluster_id
     is_unchanged = membership.changed_revision == expected_revision
     return is_from_home and is_unchanged and membership.status is not GroupMembershipStatus.REPLACED
 
@@ -234,7 +237,7 @@ def _confirm_group(
     revision = state.store.revision
     confirmed_shards = []
     for previous, epoch, stage in zip(group.local_shards, epochs, map(ShardStage, stages), strict=True):
-        is_assigned_here = stage is not ShardStage.REFUSED
+        is_assigned_here = stage is not ShardStage.ABORTED
         has_partial_import = previous.last_chunk_number > 0
         confirmed_shards.append(
             LocalShardState(

@@ -93,10 +93,11 @@ def _execute_move_step(state: MachineState, group: GroupShardState, step: steps.
     shard = step.shard
     shard_state = group.local_shards[shard]
     last_imported = shard_state.last_chunk_number
-    if isinstance(step, steps.ActivateShard) and last_imported != step.pieces:
+    if isinstance(step, steps.ActivateShard) and last_imported != step.last_chunk_number:
         # Only a complete copy may be activated.
         return _make_rejection(
-            state, f"the last imported chunk of shard {shard} is {last_imported}, not {step.pieces}"
+            state,
+            f"the last imported chunk of shard {shard} is {last_imported}, not {step.last_chunk_number}",
         )
     new_shard_state = compute_next_shard_state(shard_state, type(step), step.epoch)
     if new_shard_state is None:
@@ -128,21 +129,21 @@ def _activate_shard(
     state: MachineState, shard_state: LocalShardState, step: steps.ActivateShard
 ) -> LocalShardState:
     # Catch up with the source's revision, so that a key's revision never decreases.
-    state.store.revision = max(state.store.revision, step.frozen_at)
-    state.leases.next_id = max(state.leases.next_id, step.next_lease)
+    state.store.revision = max(state.store.revision, step.frozen_at_revision)
+    state.leases.next_id = max(state.leases.next_id, step.next_lease_id)
     # Leases keep their remaining time. If the source froze at 900 and this group's clock is at 5,000, a lease
     # that was to expire at 1,000 now expires at 5,100.
-    clock_difference_ms = state.time_ms - step.frozen_ms
+    clock_difference_ms = state.time_ms - step.frozen_at_ms
     state.leases.resume_shard(step.shard, clock_difference_ms)
     return shard_state._replace(
-        previous_owner_last_revision=step.frozen_at, arrival_revision=state.store.revision
+        previous_owner_last_revision=step.frozen_at_revision, arrival_revision=state.store.revision
     )
 
 
 def _import_chunk(state: MachineState, group: GroupShardState, chunk: steps.ImportShardChunk) -> Result:
     """Store a chunk in the target group. All chunks must come from the same copy, and arrive in order."""
     shard = chunk.shard
-    number = chunk.number
+    number = chunk.chunk_number
     shard_state = group.local_shards[chunk.shard]
     if not _is_next_expected_chunk(shard_state, chunk):
         return _make_rejection(state, f"shard {shard} doesn't expect chunk {number} of move {chunk.epoch}")
@@ -152,7 +153,7 @@ def _import_chunk(state: MachineState, group: GroupShardState, chunk: steps.Impo
     # whereas results under user-supplied idempotency keys keep their age.
     client_sessions = [
         _copy_session_with_timestamp(unpack_client_session(packed_session), state.time_ms)
-        for packed_session in chunk.clients
+        for packed_session in chunk.client_sessions
     ]
     stored_results = [
         (idempotency_key, StoredResult(state.time_ms - age_ms, fingerprint, result).validate())
@@ -175,7 +176,7 @@ def _import_leases_and_rows(state: MachineState, chunk: steps.ImportShardChunk) 
         # This chunk and the following ones bring back those that still exist.
         for lease_id in state.leases.list_ids_without_keys(chunk.shard, state.store.leased_keys.key_counts):
             state.leases.remove(lease_id)
-    state.store.revision = max(state.store.revision, chunk.revision)
+    state.store.revision = max(state.store.revision, chunk.source_revision)
     for lease_id, ttl_ms, expires_at_ms, origin in chunk.leases:
         # Pause the lease by moving its expiry into the far future. ``ActivateShard`` moves it back.
         paused_expiry_ms = PAUSE_OFFSET_MS + expires_at_ms
@@ -192,8 +193,8 @@ def _is_next_expected_chunk(shard_state: LocalShardState, chunk: steps.ImportSha
         # Keys from before this copy must be deleted first, by ``SweepShard``.
         return False
     if shard_state.last_chunk_number:
-        return chunk.number == shard_state.last_chunk_number + 1
-    position_in_copy = chunk.number % _CHUNK_NUMBERS_PER_COPY
+        return chunk.chunk_number == shard_state.last_chunk_number + 1
+    position_in_copy = chunk.chunk_number % _CHUNK_NUMBERS_PER_COPY
     return position_in_copy == 1
 
 
@@ -206,7 +207,7 @@ def _validate_chunk(group: GroupShardState, chunk: steps.ImportShardChunk) -> No
         if shard_of_stored_key(key) != chunk.shard:
             raise ValueError("a key belongs to another shard")
         if row is not None:
-            check_row(row, chunk.revision)
+            check_row(row, chunk.source_revision)
             if (lease_id := unpack_lease_id(row)) and lease_id not in lease_ids:
                 raise ValueError("a key's lease is missing from the chunk")
 
@@ -248,4 +249,4 @@ def _copy_session_with_timestamp(session: ClientSessionRecord, time_ms: int) -> 
 
 
 def _make_rejection(state: MachineState, detail: str) -> RejectedResult:
-    return RejectedResult(RejectionCode.WRONG_STEP, detail, state.store.revision)
+    return RejectedResult(RejectionCode.INVALID_SHARDING_STEP, detail, state.store.revision)

@@ -8,7 +8,7 @@ One group, the home cluster, maintains the table. A shard moves from group A to 
 4. The table records B as the owner, and A as the former group.
 5. ``DropShard`` and ``SweepShard`` in A, which release the shard and delete its leftover keys.
 
-To abort the move, B applies ``AbortMove`` (REFUSED), and then A applies ``UnfreezeShard`` (SERVING again).
+To abort the move, B applies ``AbortMove`` (ABORTED), and then A applies ``UnfreezeShard`` (SERVING again).
 See ``state_machine/engine/shards.py`` for details.
 """
 
@@ -55,9 +55,9 @@ class GroupIdentity(NamedTuple):
     An unsharded cluster has only a cluster id.
     """
 
-    store: str
-    group: str
-    incarnation: str
+    store_id: str
+    group_id: str
+    cluster_id: str
 
     def __str__(self) -> str:
         return "/".join(self)
@@ -67,9 +67,9 @@ class GroupIdentity(NamedTuple):
 
         Without a cluster id, it is enough that the store and the group match.
         """
-        if self.incarnation:
-            return cluster.incarnation == self.incarnation
-        return (cluster.store, cluster.group) == (self.store, self.group)
+        if self.cluster_id:
+            return cluster.cluster_id == self.cluster_id
+        return (cluster.store_id, cluster.group_id) == (self.store_id, self.group_id)
 
     @staticmethod
     def parse(text: str) -> GroupIdentity:
@@ -93,7 +93,7 @@ class GroupEntry(NamedTuple):
 class ShardOwnerTable(NamedTuple):
     """A sharded store's groups by name, and the owner of each shard."""
 
-    home: str
+    home_group_name: str
     groups: Mapping[str, GroupEntry]
     # Indexed by shard.
     owners: Sequence[ShardOwnership]
@@ -101,21 +101,21 @@ class ShardOwnerTable(NamedTuple):
     # Lease ids from this value onward encode their shard. Lower ids predate sharding.
     first_sharded_lease_id: int = 0
     # The clusters that were replaced by restored ones.
-    fenced_incarnations: Sequence[str] = ()
+    fenced_cluster_ids: Sequence[str] = ()
     # In another group's copy of the table: the home cluster's revision at which the table was stored. The
     # home cluster itself stores 0 here.
     version: int = 0
     # In another group's copy of the table: the version of the users, roles and tokens copied along with it.
     accounts_version: int = 0
     # When a group last left the store, taking the change history of its keys with it. 0 if none has.
-    history_lost_wall_ms: int = 0  # Only for display.
-    history_lost_revision: int = 0  # The home cluster's revision.
-    history_lost_timeline_ms: int = 0  # On the clock of the home cluster's ``Timeline``.
+    last_group_removal_wall_ms: int = 0  # Only for display.
+    last_group_removal_revision: int = 0  # The home cluster's revision.
+    last_group_removal_timeline_ms: int = 0  # On the clock of the home cluster's ``Timeline``.
 
     @property
     def home_cluster_id(self) -> str:
         """The id of the home cluster that wrote this table."""
-        return self.groups[self.home].cluster_id
+        return self.groups[self.home_group_name].cluster_id
 
     def group_identity(self, name: str) -> GroupIdentity:
         group = self.groups[name]
@@ -136,17 +136,17 @@ class ShardOwnerTable(NamedTuple):
         metadata = [
             self.store_id,
             self.first_sharded_lease_id,
-            self.fenced_incarnations,
+            self.fenced_cluster_ids,
             self.version,
             self.accounts_version,
         ]
-        if self.history_lost_wall_ms:
+        if self.last_group_removal_wall_ms:
             metadata += [
-                self.history_lost_wall_ms,
-                self.history_lost_revision,
-                self.history_lost_timeline_ms,
+                self.last_group_removal_wall_ms,
+                self.last_group_removal_revision,
+                self.last_group_removal_timeline_ms,
             ]
-        return bytes(msgpack.packb((self.home, groups, owners, *metadata)))
+        return bytes(msgpack.packb((self.home_group_name, groups, owners, *metadata)))
 
     @staticmethod
     def decode(data: bytes) -> ShardOwnerTable:
@@ -213,7 +213,7 @@ def plan_next_move_action(
     if _is_at_stage(target_state, ShardStage.SERVING, epoch):
         # The move has succeeded.
         return ShardOwnership(target, epoch, former_group=source, desired_group=ownership.desired_group)
-    if _is_at_stage(target_state, ShardStage.REFUSED, epoch):
+    if _is_at_stage(target_state, ShardStage.ABORTED, epoch):
         # The move was aborted. Once the source serves the shard again, record that in the table.
         if not _is_at_stage(source_state, ShardStage.SERVING, epoch):
             return SendMoveStep(source, steps.UnfreezeShard)
@@ -275,7 +275,7 @@ def plan_shard_for_joining_group(
     if is_move_target and _is_at_stage(shard_state, ShardStage.SERVING, ownership.epoch):
         return ShardStage.SERVING, ownership
     # The shard isn't this group's, so the group must reject any remaining steps of its last move.
-    return ShardStage.REFUSED, ownership
+    return ShardStage.ABORTED, ownership
 
 
 class _ShardCopyRank(NamedTuple):

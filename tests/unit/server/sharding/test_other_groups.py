@@ -93,7 +93,7 @@ async def test_a_node_tries_all_its_tokens_while_they_are_replaced(group: Group)
     assert any("Authorization: Bearer the-next-one" in head for head in group.first.asked)
 
 
-@pytest.mark.parametrize("stranger", [None, THEIRS._replace(incarnation="a-restored-copy")])
+@pytest.mark.parametrize("stranger", [None, THEIRS._replace(cluster_id="a-restored-copy")])
 async def test_a_stranger_gets_no_requests(group: Group, stranger: GroupIdentity | None) -> None:
     group.first.identity = stranger
     assert await group.status_of(PUT) == 200
@@ -101,7 +101,7 @@ async def test_a_stranger_gets_no_requests(group: Group, stranger: GroupIdentity
     assert (len(group.first.asked), len(group.second.asked)) == (0, 2)
 
 
-@pytest.mark.parametrize("stranger", [None, THEIRS._replace(incarnation="a-restored-copy")])
+@pytest.mark.parametrize("stranger", [None, THEIRS._replace(cluster_id="a-restored-copy")])
 async def test_the_200_of_a_stranger_is_no_acknowledgement(
     group: Group, stranger: GroupIdentity | None
 ) -> None:
@@ -119,7 +119,7 @@ async def test_the_200_of_a_stranger_is_no_acknowledgement(
 
 async def test_a_write_that_another_cluster_has_refused_goes_to_the_next_node(group: Group) -> None:
     assert await group.status_of(GET) == 200
-    group.first.identity, group.first.status = THEIRS._replace(incarnation="new"), 421
+    group.first.identity, group.first.status = THEIRS._replace(cluster_id="new"), 421
     assert await group.status_of(PUT) == 200
 
 
@@ -130,8 +130,8 @@ async def test_without_an_identity_any_cluster_may_answer_but_no_web_server(grou
 
 
 async def test_without_an_incarnation_only_that_group_of_that_store_is_asked(group: Group) -> None:
-    group.first.identity = THEIRS._replace(store="a-copy")
-    any_incarnation = group.others.connect(group.urls, THEIRS._replace(incarnation=""))
+    group.first.identity = THEIRS._replace(store_id="a-copy")
+    any_incarnation = group.others.connect(group.urls, THEIRS._replace(cluster_id=""))
     assert await any_incarnation.call("state", deadline=now() + 60) == 7
     assert (len(group.first.asked), len(group.second.asked)) == (0, 1)
 

@@ -39,9 +39,9 @@ def test_golden_hello() -> None:
         HELLO,
         max_version=2,
         peer_address="a:9001",
-        moved=True,
-        directory="d1",
-        runs=((7, "x"),),
+        has_address_changed=True,
+        directory_id="d1",
+        recent_incarnations=((7, "x"),),
         last_index=9,
     )
     golden = (
