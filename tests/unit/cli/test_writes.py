@@ -207,3 +207,12 @@ def test_hints_for_unknown_options_fit_the_command() -> None:
 def test_what_a_node_calls_a_bad_request_is_a_usage_error(node: RestNode) -> None:
     result = run(node, "put", "k", "v", "--ttl", "1ms")
     assert (result.exit_code, "100ms" in result.stderr, result.stderr.count("\n")) == (2, True, 1)
+
+
+def test_delete_with_empty_end_is_a_usage_error(node: RestNode) -> None:
+    """``raftkv delete k --end "$UNSET"`` must not delete the key."""
+    assert run(node, "put", "k", "precious").exit_code == 0
+    result = run(node, "delete", "k", "--end", "")
+    assert result.exit_code == 2
+    assert "--end must not be empty" in result.stderr
+    assert node.store.get(b"k") is not None
