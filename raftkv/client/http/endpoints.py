@@ -139,7 +139,7 @@ class EndpointPool:
         other_messages = []
         for failure, endpoints in endpoints_by_failure.items():
             urls = ", ".join(endpoints)
-            if failure.error_type is TlsHandshakeFailed:
+            if issubclass(failure.error_type, TlsHandshakeFailed):
                 tls_messages.append(f"{urls}: {failure.reason}")
             else:
                 other_messages.append(f"{urls} ({failure.reason})")

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftkv.client.http.endpoints import EndpointPool
-from raftkv.client.http.transport import RequestNotSent
+from raftkv.client.http.transport import CertificateRejected, RequestNotSent
 
 
 def test_endpoints_are_urls_or_hosts_with_ports() -> None:
@@ -53,3 +53,10 @@ def test_members_without_tls_are_not_learned_with_it() -> None:
         endpoints = EndpointPool(given)
         endpoints.set_discovered_endpoints(members)
         assert endpoints.all == (given, *learned)
+
+
+def test_failure_summary_lists_a_rejected_certificate_first() -> None:
+    endpoints = EndpointPool("https://a:1,https://b:1")
+    endpoints.record_failure("https://a:1", RequestNotSent("refused"))
+    endpoints.record_failure("https://b:1", CertificateRejected("bad certificate"))
+    assert endpoints.failure_summary == "https://b:1: bad certificate. No answer from https://a:1 (refused)"
