@@ -259,7 +259,7 @@ class NodeInterface(UnprivilegedNode, Protocol):
     def change_members(self, change: MembershipChange, *, force: bool, deadline: float) -> Awaitable[Index]:
         """Change the membership, and return the index that completes the change once it is applied locally.
 
-        Raises ``ChangeRefused`` (outcome ``not_applied``) if the change is rejected, or another
-        ``RaftkvError``.
+        Raises ``ChangeRefused`` if the change is rejected, or another ``RaftkvError``. A rejection's outcome
+        is ``unknown`` if another attempt to send the change to a leader may take effect.
         """
         ...

@@ -56,7 +56,7 @@ class _PendingChange:
     # The entry that a leader appended for this request.
     accepted_entry: tuple[Index, Term] | None = None
 
-    # Whether any leader ever replied ACCEPTED or DONE. If so, a timeout or shutdown has an unknown outcome.
+    # Whether any leader ever replied ACCEPTED or DONE. If so, any failure has an unknown outcome.
     was_accepted: bool = False
 
     # Whether ``accepted_entry`` is applied, but joint consensus hasn't ended yet.
@@ -72,7 +72,7 @@ class _PendingChange:
 
     @property
     def failure_outcome(self) -> Outcome:
-        """The outcome to report on a timeout or shutdown. A leader's rejection doesn't use it."""
+        """The outcome to report on a failure, which is unknown if any attempt may take effect."""
         if self.inflight_attempt_ids or self.was_accepted:
             return Outcome.UNKNOWN
         return Outcome.NOT_APPLIED
@@ -203,7 +203,8 @@ class PendingMembershipChanges:
             case MembershipChangeStatus.BUSY:
                 request.busy_reason = reply.reason
             case MembershipChangeStatus.REJECTED:
-                self._complete(request, ChangeRefused(reply.reason, leader=self._node.leader))
+                error = ChangeRefused(reply.reason, outcome=request.failure_outcome, leader=self._node.leader)
+                self._complete(request, error)
 
     def _make_timeout_error(self, request: _PendingChange) -> RaftkvError:
         leader = self._node.leader

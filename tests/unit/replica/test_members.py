@@ -372,3 +372,17 @@ def test_a_joining_node_gets_a_snapshot_and_the_membership_in_it() -> None:
     server.start()
     assert server.replica.node.membership == leader.replica.node.membership
     assert server.replica.node.membership.get_address(N1) == "x:1"
+
+
+def test_rejected_resend_of_an_applied_change_has_an_unknown_outcome() -> None:
+    cluster = elected()
+    asked, moved = cluster.followers
+    cluster.drop = {ChangeMembersReply}
+    request(cluster, asked, UpdateAddress(moved.name, "x:1"))
+    cluster.advance(100)
+    assert asked.replica.node.membership.get_address(moved.name) == "x:1"
+    request(cluster, cluster.leader, RemoveMember(moved.name))
+    cluster.advance(100)
+    cluster.drop = set()
+    cluster.advance(400)
+    assert "is not a member" in failure(asked, ChangeRefused, Outcome.UNKNOWN)
