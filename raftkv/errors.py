@@ -77,7 +77,7 @@ class RaftkvError(Exception):
         self.retry_after_ms = retry_after_ms
         self.extra = extra or {}
         self.headers = headers or {}
-        # The state machine's result if it rejected the command, and None for all other errors.
+        # The state machine's result, if ``rejection_to_error`` created this error from it.
         self.result: object = None
 
     def __str__(self) -> str:
@@ -239,8 +239,8 @@ class UnsupportedMediaType(RaftkvError):
 class WrongCluster(RaftkvError):
     """The node belongs to a different cluster than the client has used so far.
 
-    ``extra`` has the node's ``cluster_id``, and its ``previous_cluster_ids``: the clusters that it was
-    restored from or has replaced.
+    If the node reported them, ``extra`` has its ``cluster_id``, and its ``previous_cluster_ids``: the
+    clusters that it was restored from or has replaced.
     """
 
     status = 421
@@ -328,7 +328,7 @@ class ShardMoved(RaftkvError):
 class GroupNotInStore(RaftkvError):
     """The node's group doesn't serve the sharded store. See docs/operations/sharding.md.
 
-    ``extra["group_status"]`` says whether the group is waiting, removed or replaced.
+    ``extra["group_status"]``, if present, says whether the group is waiting, removed or replaced.
     """
 
     status = 503
@@ -472,7 +472,7 @@ class ShuttingDown(RaftkvError):
 
 
 class TimedOut(RaftkvError):
-    """There is a leader, but the request wasn't completed before its deadline."""
+    """The request wasn't completed before its deadline. A missing leader usually causes ``NoQuorum``."""
 
     status = 504
     code = "timeout"

@@ -68,7 +68,7 @@ class ArchiveErrorGuard:
         # Why the file was erased; None once it has been recreated.
         self._erase_cause: LossCause | None = None
         self.corruption_count = 0
-        # Whether the whole file should be checked for corruption. Cleared when that check starts.
+        # Set by an unknown error, to request a check of the whole file. Cleared when that check starts.
         self.needs_scrub = False
         # A description of the last unknown error; None once the recovery has been logged.
         self.unknown_error_reason: str | None = None
@@ -84,7 +84,8 @@ class ArchiveErrorGuard:
         """Write any buffered events, followed by ``batch``. File errors aren't raised.
 
         If the write fails or needs more than ``available_bytes`` of disk space, the events stay buffered for
-        the next call, within a memory limit and a time limit.
+        the next call. Key changes that use too much memory, or wait too long for space, are replaced with
+        ``skip_event``.
         """
         pending = batch if self._pending_batch is None else self._pending_batch.merge(batch)
         self._pending_batch = pending

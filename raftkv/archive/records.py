@@ -3,6 +3,9 @@
 The archive is an undo log: for each change, it stores what the key held before. Changes are removed early
 when they are evicted to free space, or when an administrator purges a key's old versions. A node that has
 missed changes backfills them from other members, newest first.
+
+All times except ``cluster_ms`` are *history times*: wall-clock times, adjusted so that they never decrease
+(``state_machine/engine/timeline.py``).
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ class ChangeRecord(NamedTuple):
     # The replaced row. None if the change created the key, or if the row was purged.
     old: bytes | None
     is_deletion: bool
-    # Wall-clock time, adjusted so that it never decreases (``state_machine/engine/timeline.py``).
+    # The history time of the change.
     wall_ms: int
     # The time on the cluster's clock, which only advances while there is a leader. Used for expiry.
     cluster_ms: int
@@ -82,8 +85,8 @@ class RevisionSpan(NamedTuple):
     until_revision: int
     # Whether the backfill has ended. Until then, other members may have earlier changes.
     is_backfill_finished: bool
-    # If the backfill stopped partway through ``after_revision``, the number of that revision's changes that
-    # have yet to be fetched: those at the positions below this one.
+    # If the backfill stopped partway through ``after_revision``, that revision's changes before this position
+    # have yet to be fetched.
     resume_position: int = NO_PARTIAL_REVISION
 
     def with_until_revision(self, revision: int) -> RevisionSpan:
@@ -106,7 +109,7 @@ class HistoricalRangePage(NamedTuple):
 
     Attributes:
         records: Each key's first change after the revision, in the requested key order.
-        unknown_keys: The keys for which that change is missing, so that their past state is unknown.
+        unavailable_keys: The keys whose past state is unknown because of a ``KeyGap``. They have no record.
         next_key: The inclusive start of the next page (in reverse order, its exclusive end), or None on the
             last page.
         range_gaps: The gaps after the revision that overlap the range. The record of a key in such a gap is
@@ -161,9 +164,7 @@ class LossCause(StrEnum):
 
 
 class HistoryLoss(NamedTuple):
-    """A record that the archive lacks changes that it should have, none of them newer than
-    ``until_history_ms``.
-    """
+    """A record that the archive lacks changes that it should have, up to ``until_history_ms``."""
 
     cause: LossCause
     until_history_ms: int

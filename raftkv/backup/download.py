@@ -240,7 +240,7 @@ class _ShardedStoreDownloader:
         )
 
     def _discover_groups(self) -> dict[str, GroupReader]:
-        """Return a reader per group in the home cluster's shard table, by name, initial cluster first."""
+        """Return a reader for each group that the home cluster lists. The initial cluster comes first."""
         # Ask the initial cluster where the home cluster is, and then fetch the current table from there.
         initial_table = self._get_or_create_reader(self._initial_cluster_id, urls=()).fetch_shard_table()
         home = initial_table.group(initial_table.home)

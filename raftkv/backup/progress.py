@@ -13,7 +13,7 @@ An operation has one or more steps. The callback runs frequently during each ste
 """
 
 CHUNKS_UNIT = "pieces downloaded"
-"""The unit for downloading a continuous backup. Each piece is slow, so even a few merit a progress bar."""
+"""The unit for a continuous backup's snapshot chunks. Even a few take long enough to need a progress bar."""
 
 
 @contextmanager

@@ -63,8 +63,7 @@ class S3Path:
                 # Use GET, because a HEAD response has no body that would explain an error.
                 return bool(self.key and self.store.get(self.key).meta)
             except PermissionDeniedError as error:
-                # A policy that only allows PATH/* denies access to PATH itself, so treat that as "not a
-                # file".
+                # A policy that only allows PATH/* denies access to PATH itself. Treat that as "not a file".
                 if "<Code>AccessDenied<" not in str(error):
                     raise
             except FileNotFoundError as error:

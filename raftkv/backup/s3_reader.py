@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from obstore import BytesStream, GetResult
 
 CHUNK_BYTES = 16 << 10
-"""The minimum size of a streamed chunk, which is large enough for a backup's header."""
+"""The minimum size of each streamed chunk except the last. It is large enough for a backup's header."""
 
 
 class S3Reader(io.RawIOBase):

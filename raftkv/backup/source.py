@@ -1,7 +1,7 @@
 """Opening any backup source as a seekable file: a local file, an S3 object or a continuous backup.
 
-A continuous backup is a directory of snapshots and log segments, which are replayed up to a chosen point in
-time, the *moment*.
+A continuous backup is a directory or S3 path with snapshots and log segments. It is opened by replaying the
+log up to a chosen point in time (``moment``).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Trial restores: restore a backup to a temporary cluster, and compare the cluster's content with it.
+"""Trial restores, which restore a backup to a temporary cluster and check that their contents match.
 
-The content is the keys, and any *custom state*: that of a user's own replicated state machine. Keys attached
+The comparison covers the keys and the state of any user-defined state machine (*custom state*). Keys attached
 to a lease aren't compared, because they may be deleted as soon as the cluster runs. The nodes run in this
 process, on free loopback ports.
 
@@ -38,7 +38,10 @@ _BOOTSTRAP_TIMEOUT_S = 300.0
 
 
 class ContentDigest(NamedTuple):
-    """The count and SHA-256 of a snapshot's keys without a lease, including their values and revisions."""
+    """The count and SHA-256 of a snapshot's keys, with their values and revisions.
+
+    Leased keys and shard metadata are excluded.
+    """
 
     key_count: int
     keys_digest: str

@@ -1,1 +1,1 @@
-"""Small utilities that are shared by at least two packages. None of them depends on a running node."""
+"""Small utilities for the other packages. None of them depends on a running node."""

@@ -49,7 +49,7 @@ class Address:
 
     @property
     def is_loopback(self) -> bool:
-        """Whether the host is a loopback address."""
+        """Whether the host is a loopback address, to which only this machine can connect."""
         return self.host == "localhost" or (_is_ip(self.host) and ip_address(self.host).is_loopback)
 
     @property

@@ -39,7 +39,7 @@ RECEIVER_HEADER = "Raftkv-Receiver"
 NODE_TOKEN_HEADER = "Raftkv-Node-Token"  # noqa: S105 - a header name, not a secret
 # The name in the client's certificate, as verified by the forwarding node.
 CERT_NAME_HEADER = "Raftkv-Certified"
-# Identifies a blocking request across all its attempts.
+# Identifies a long poll across all attempts to forward it.
 REQUEST_ID_HEADER = "Raftkv-Request-Id"
 # In a request with one group's part of a batch: identifies the whole batch, which the idempotency key covers.
 BATCH_IDEMPOTENCY_HEADER = "Raftkv-Batch"
@@ -56,8 +56,7 @@ class ClusterIdTracker:
     def __init__(self) -> None:
         # Empty until the first response.
         self.id = ""
-        # Ordered set of callbacks that run after a switch to a successor, in the task or thread that
-        # switched.
+        # Ordered set of callbacks. The task or thread that switches to a successor runs them afterwards.
         self.switch_listeners: dict[Callable[[], object], None] = {}
 
     def pin_or_verify(self, cluster_id: str) -> bool:

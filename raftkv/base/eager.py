@@ -35,7 +35,7 @@ class _StartedCoroutine(Coroutine[Any, Any, None]):
         self._awaited = awaited
 
     def send(self, value: None) -> Any:
-        # The task's first step receives the pending future to wait for. Later steps resume the coroutine.
+        # The task's first step receives the pending future, if any. Other steps resume the coroutine.
         awaited = self._awaited
         self._awaited = None
         return self._coroutine.send(value) if awaited is None else awaited

@@ -29,6 +29,7 @@ _END_OF_PATH = r"(?:\?|\Z)"
 _OUTSIDE_API = f"(?!{API_PREFIX})"
 
 _is_safe_segment = re.compile(_SAFE_SEGMENT).fullmatch
+# Matches a path, with or without a query, that doesn't need to be converted to a named path.
 is_proxy_safe = re.compile(f"(?:/{_SAFE_SEGMENT})+{_END_OF_PATH}|{_OUTSIDE_API}").match
 
 

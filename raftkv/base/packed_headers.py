@@ -19,7 +19,7 @@ SOCKET_OFFER_HEADER = "Raftkv-Socket"
 
 _PREFIX = "raftkv-"
 _PACKED_HEADER_LOWER = PACKED_HEADER.lower()
-# Omitted from packed responses, which are never cached.
+# Packing discards the original caching headers, because a packed response must not be cached.
 _CACHE_HEADERS = frozenset({"cache-control", "etag", "vary"})
 
 
@@ -39,8 +39,7 @@ def pack_headers(headers: Iterable[tuple[str, str]], method: str) -> list[tuple[
             result.append((name, value))
     result.append((PACKED_HEADER, " ".join(packed_pairs)))
 
-    # A cache must not serve this response to another client. Responses to other methods aren't cached by
-    # default.
+    # A cache must not serve this response to another client. Other methods aren't cached by default.
     if method in ("GET", "HEAD"):
         result.append(("Cache-Control", "no-store"))
     return result

@@ -22,7 +22,7 @@ class RecentEventLog:
         self._connected_peers: Collection[str] = ()
 
     def add(self, kind: NodeEventKind, term: int = 0, peer: str | None = None) -> None:
-        """Record an event. ``term`` is the Raft term, or 0 for link events.
+        """Record an event. ``term`` is the Raft term or Paxos ballot, or 0 for link events.
 
         ``peer`` is the new leader, the target of a leadership transfer, or the other end of a link.
         """

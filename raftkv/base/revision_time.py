@@ -9,12 +9,12 @@ from __future__ import annotations
 _EPOCH_S = 1_767_225_600  # 2026-01-01 UTC
 
 # As a timestamp, this is in April 2026, before the first release. A smaller first revision therefore isn't a
-# timestamp: the operator chose it with ``--bump-revision``.
+# valid timestamp. It may come from ``--bump-revision``, for example.
 _MIN_TIMESTAMP_REVISION = 10**13
 
 
 def revision_from_time(unix_s: float) -> int:
-    """Return the number of microseconds since 2026."""
+    """Return the number of microseconds since the start of 2026 (UTC)."""
     return int((unix_s - _EPOCH_S) * 1_000_000)
 
 

@@ -39,7 +39,7 @@ def _format_dropped_lines_warning(line_count: int) -> str:
 def install_nonblocking_stderr(
     describe_dropped: Callable[[int], str] = _format_dropped_lines_warning,
 ) -> None:
-    """Replace ``sys.stderr`` for good, unless it is a regular file or has already been replaced.
+    """Permanently replace ``sys.stderr``, unless it is a regular file or has already been replaced.
 
     ``describe_dropped`` formats the notice about a number of dropped lines, without a trailing newline.
     """

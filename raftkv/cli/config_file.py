@@ -42,7 +42,7 @@ _NODE_RETENTION_OPTIONS = ("history_retention", "archive_retention")
 
 
 class CommandLineOnlyOption(click.Option):
-    """An option that a config file can't set, because it selects the data to act on, as ``--prefix`` does."""
+    """An option that a config file can't set, typically because it selects the data, like ``--prefix``."""
 
 
 def get_config_key(option: click.Option) -> str:

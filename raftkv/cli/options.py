@@ -264,7 +264,7 @@ def pass_client(
     """Return a decorator that adds ``--endpoints``, ``--output`` and ``--timeout`` to a command.
 
     The command receives a ``client`` and the ``output`` format. Client errors become messages and exit codes.
-    Set ``writes`` if the command modifies the store, so that errors say whether it may have done so.
+    See ``translate_client_errors`` for ``writes``.
     """
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
@@ -278,7 +278,6 @@ def pass_client(
     return decorate
 
 
-# Decorators for ordinary client commands. Besides adding options, they pass ``client`` and ``output``.
 pass_read_client = pass_client("5s", "Give up after this time.", writes=False)
 pass_write_client = pass_client("5s", "Give up after this time.", writes=True)
 

@@ -10,7 +10,10 @@ from raftkv.base.text_files import decode_using_bom
 
 
 def read_text(file: IO[bytes]) -> str:
-    """Read and decode the whole file, honoring a byte order mark. Raises ``click.UsageError``."""
+    """Read and decode the whole file. Raises ``click.UsageError``.
+
+    A byte order mark selects the encoding, so that files saved on Windows can be read.
+    """
     try:
         return decode_using_bom(file.read())
     except UnicodeDecodeError:

@@ -12,7 +12,7 @@ _SIZE_PATTERN = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([KMGT])(i?)B", re.I
 
 
 def parse_size(value: str | int) -> int:
-    """Parse a byte count or a size with a unit, such as 512MiB or 2GB, and return bytes."""
+    """Parse a byte count or a size with a unit, such as 512MiB or 2GB. Return the number of bytes."""
     if match := _SIZE_PATTERN.fullmatch(str(value)):
         number, prefix, binary_marker = match.groups()
         base = 1024 if binary_marker else 1000
@@ -55,9 +55,9 @@ def parse_retention(value: Duration) -> float:
 
 
 def format_size_option(size_bytes: int) -> str:
-    """Format a size as an option value, such as 64MiB or 1.5MiB. With a unit, it has up to 6 digits."""
+    """Format a size as a user would type it in an option, such as 64MiB or 1.5MiB."""
     for unit, unit_bytes in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
-        # Use the largest unit in which the size is a multiple of 0.5.
+        # To avoid rounding, use the largest unit in which the size is 1, 1.5, 2, 2.5 and so on.
         if size_bytes >= unit_bytes and size_bytes % (unit_bytes // 2) == 0:
             return f"{size_bytes / unit_bytes:g}{unit}"
     return str(size_bytes)

@@ -47,7 +47,7 @@ class BaseClient:
     def _get_lease_group(self, lease: int) -> str:
         """Return an identifier of the Raft group that owns the lease, as far as this client knows.
 
-        Only a sharded store has several groups. The identifier is the URL of the group's first node.
+        Only a sharded store has several groups. The identifier is the group's first known endpoint.
         """
         # This request is never sent. It is only used to look up its route.
         lease_request = Request("GET", f"/v1/leases/{lease}")

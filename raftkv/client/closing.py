@@ -76,7 +76,7 @@ class ClientCloser:
                 await self._executor.runtime.sleep(0)
 
     async def _drain_and_disconnect(self, calling_task: object) -> None:
-        """Wait for the activities and for all cleanups, then disconnect.
+        """Wait for the activities and then for the cleanups, within their time limits, and disconnect.
 
         This runs in its own task. ``calling_task`` is the task that waits for it, or None. That task's
         activities aren't waited for, because they can't finish in the meantime.

@@ -1,7 +1,7 @@
 """Client-only exceptions, and the conversion of error responses to exceptions.
 
 A node's error response is mapped by its ``code`` to a class from ``raftkv.errors``. Every error's ``outcome``
-says whether the request was applied.
+says whether the request may have been applied.
 """
 
 from __future__ import annotations
@@ -175,7 +175,7 @@ def _error_classes_by_code() -> dict[str, type[RaftkvError]]:
 
 
 def is_outage(error: RaftkvError) -> bool:
-    """Return whether the cluster is unavailable or overloaded, so that the same request may succeed later.
+    """Return whether the cluster is unavailable, overloaded or full, so that a later retry may succeed.
 
     A response that isn't from a raftkv node also counts as an outage.
     """

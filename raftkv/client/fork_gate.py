@@ -23,7 +23,7 @@ _POLL_INTERVAL_S = 0.001
 
 
 class ForkGate:
-    """Mutual exclusion between forks and busy background threads.
+    """Best-effort mutual exclusion between forks and busy background threads.
 
     Both sides poll instead of using a lock, because gevent may replace the lock classes at any time. Each
     side registers itself before checking for the other, so in a race at least one side sees the other and

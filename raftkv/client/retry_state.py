@@ -3,10 +3,11 @@
 Views, election campaigns, service registrations, partition members and lock waits follow the same policy:
 
 - During startup, a rejected request raises, because it usually means a mistake that should surface early.
-- After startup, errors that are transient or that an operator can fix are retried with backoff. Examples are
-  outages, expired tokens, changed roles, lowered limits and responses from a misconfigured proxy.
-- Only a permanent error, such as an invalid request, ends a started operation, and only if there is a caller
-  to raise it to.
+- After startup, errors that are transient or that an operator can fix are retried with backoff, until the
+  operation's deadline if it has one. Examples are outages, expired tokens, changed roles, lowered limits and
+  responses from a misconfigured proxy.
+- A permanent error, such as an invalid request, ends a started operation, but only if there is a caller to
+  raise it to.
 - Retried errors are logged, and stay in the client's ``background_errors`` until the operation recovers.
 
 Retrying never extends a lease: a lease that can't be renewed is lost when its TTL expires.
@@ -46,13 +47,11 @@ _MAX_DOUBLINGS = 64
 class RetryState:
     """The failure count and backoff state of one long-running operation.
 
-    Use it as a context manager, so that its error is removed from ``background_errors`` when it ends. The
-    operation sets the last two attributes itself.
+    Use it as a context manager, so that its error is removed from ``background_errors`` when it ends.
 
     Attributes:
         description: The operation's name in log messages, such as "the view 'config/'".
         has_started: Whether startup is complete, meaning that the cluster has accepted the operation once.
-        should_retry_at_startup: Whether transient errors are also retried during startup.
         deadline: The ``clock()`` time after which ``next_delay_or_raise`` always raises.
     """
 
@@ -96,8 +95,7 @@ class RetryState:
     def record_failure(self, error: RaftkvError) -> float:
         """Record and log the failure, and return the backoff in seconds.
 
-        Background tasks call this instead of ``next_delay_or_raise``, because they have no caller to raise
-        to.
+        Unlike ``next_delay_or_raise``, this never gives up, which suits a task with no caller to raise to.
         """
         self._background_errors[self] = error
         self._consecutive_failures += 1

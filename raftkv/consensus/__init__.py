@@ -22,12 +22,13 @@ Where to start reading
 ----------------------
 - ``node.py``: the entry point. ``ConsensusNode.step`` dispatches each message (``messages.py``) to its
   handler, and ``take_ready`` ends the turn (``ready.py``).
-- ``election.py``: leader election, as a PreVote followed by the real vote. ``paxos.py`` is an alternative in
-  which voters send the candidate the entries that it lacks.
-- ``replication.py``: how the leader sends and commits entries. ``follower.py`` is the receiving side, and
-  ``backlog.py`` queues batches that the leader can't append yet.
+- ``election.py``: leader election, as a PreVote that changes no terms, followed by the real vote.
+  ``paxos.py`` is an alternative in which voters send the candidate the entries that it lacks.
+- ``replication.py``: how the leader sends and commits entries. It probes for the point where the logs match,
+  and then pipelines. ``follower.py`` is the receiving side, and ``backlog.py`` queues batches that the leader
+  can't append yet.
 - ``reads.py``: linearizable reads, confirmed by a heartbeat round (``heartbeats.py``) instead of a log entry.
-  A leader lease (``lease.py``) saves the heartbeat round too.
+  A leader lease (``lease.py``) avoids even the heartbeat round.
 - ``changes.py``: membership changes by joint consensus. ``membership.py`` encodes memberships, tracks their
   history in the log, and computes the effect of each change.
 - ``transfer.py``: leadership transfer, on request and before a node shuts down.

@@ -54,18 +54,18 @@ class LeaderClock:
     # Initially infinite, so that the clock doesn't advance until the first call to ``record_availability``.
     last_available_at_ms: float = float("inf")
 
-    # The cluster time at which the clock stops. Set while the leader is far behind in applying entries, such
-    # as during a large deletion, because lease renewals get no response then.
+    # A cluster time, not a monotonic time. It stops the clock when the leader falls far behind in applying
+    # entries, such as during a large deletion, because lease renewals get no response then.
     stop_at_ms: int | None = None
 
-    # The total time that the clock has spent stopped at earlier limits.
+    # The total time for which earlier values of ``stop_at_ms`` have held the clock back.
     stopped_duration_ms: int = 0
 
     def cluster_time_at(self, now_ms: float) -> int:
         """Return the cluster time at ``now_ms``. It never decreases or outpaces the node's clock."""
         elapsed_ms = min(max(0.0, now_ms - self.last_available_at_ms), self.max_unconfirmed_advance_ms)
-        unlimited_ms = int(self.base_time_ms + elapsed_ms) - self.stopped_duration_ms
-        return unlimited_ms if self.stop_at_ms is None else min(unlimited_ms, self.stop_at_ms)
+        running_time_ms = int(self.base_time_ms + elapsed_ms) - self.stopped_duration_ms
+        return running_time_ms if self.stop_at_ms is None else min(running_time_ms, self.stop_at_ms)
 
     def set_stop_time(self, now_ms: float, stop_at_ms: int | None) -> None:
         """Stop the clock at cluster time ``stop_at_ms``, or immediately if that time has passed.
@@ -73,10 +73,10 @@ class LeaderClock:
         None lets the clock resume from where it stopped, without jumping ahead.
         """
         reached_ms = self.cluster_time_at(now_ms)
-        # Clear the old limit to measure how long it has held the clock back, and discount that time.
+        # Clear the old stop time to measure how long it has held the clock back, and discount that time.
         self.stop_at_ms = None
-        unlimited_ms = self.cluster_time_at(now_ms)
-        self.stopped_duration_ms += unlimited_ms - reached_ms
+        running_time_ms = self.cluster_time_at(now_ms)
+        self.stopped_duration_ms += running_time_ms - reached_ms
         self.stop_at_ms = None if stop_at_ms is None else max(stop_at_ms, reached_ms)
 
     def record_availability(self, now_ms: float) -> None:

@@ -12,7 +12,8 @@ There are three levels of severity, each of which implies the previous one:
 - *slow*: a current or recent write has taken longer than ``disk_timeout_ms``. This state lasts for a cooldown
   period, so that a disk that stalls repeatedly doesn't make leadership flap.
 - *stalled*: a write is overdue right now. The node can't vote, because votes must be durable. It doesn't
-  campaign, and it rejects PreVotes, because granting them could start an election that no node can win.
+  campaign unless it is the only voter. It also rejects PreVotes, because granting them could start an
+  election that no node can win.
 """
 
 from __future__ import annotations

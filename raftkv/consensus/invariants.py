@@ -1,4 +1,4 @@
-"""Checks for the safety properties in Figure 3 of the Raft paper, run by tests and the simulator.
+"""The safety properties in Figure 3 of the Raft paper, which tests and the simulator check after every step.
 
 A failed check raises ``InvariantViolation``, naming the property and the nodes or entries involved.
 ``ConsensusNode`` raises the same exception for violations that a single node can detect. The caller must then

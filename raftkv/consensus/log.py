@@ -120,7 +120,7 @@ class Log:
             self.first_unwritten_index = entry.index
 
     def splice(self, entries: Sequence[Entry], commit_index: Index) -> Sequence[Entry]:
-        """Merge a leader's entries into the log, and return those that were new.
+        """Merge another node's entries into the log, and return those that were new.
 
         The logs must match at the entry before ``entries``. The log is truncated only at the first entry
         whose term differs (section 5.3), so that a delayed or duplicated message can't remove entries that a
@@ -151,7 +151,7 @@ class Log:
         self.boundary = boundary
 
     def reset(self, boundary: SnapshotMeta) -> None:
-        """Discard all entries, and continue after ``boundary``, the last entry of an installed snapshot."""
+        """Discard all entries, and continue after a snapshot whose last entry this log doesn't have."""
         self.boundary = boundary
         self._entries = []
         self.last_index = boundary.index

@@ -54,7 +54,7 @@ from raftkv.consensus.types import (
 
 MAX_MEMBERS = 64
 
-# The longest address is a DNS name of 255 characters, a colon and a port.
+# Enough for a DNS name of 255 characters, a colon and a port.
 MAX_ADDRESS_CHARS = 262
 
 MAX_ID_CHARS = 64
@@ -165,7 +165,7 @@ def check_id(name: str) -> NodeId:
 
 
 def check_address(address: str) -> str:
-    """Return ``address`` unparsed if it is printable ASCII without spaces, or raise ValueError."""
+    """Return ``address`` if its length and characters are valid, or raise ValueError. It isn't parsed."""
     if not 0 < len(address) <= MAX_ADDRESS_CHARS or not all("!" <= char <= "~" for char in address):
         raise ValueError(f"invalid address {address[:80]!r}: use 1-{MAX_ADDRESS_CHARS} printable characters")
     return address
@@ -223,8 +223,8 @@ class MembershipHistory:
     def find_join_index(self, node: NodeId, directory_id: str) -> Index | None:
         """Return the index at which ``node`` last became a member, even if it has since been removed.
 
-        The result is at least ``first_index``. It is None if the node was never a member, or if that member
-        was an earlier node with the same id but a different data directory.
+        The result is at least ``first_index``. It is None if no known membership includes the node, or if
+        that member was an earlier node with the same id but a different data directory.
         """
         join_index = None
         for start_index, membership in reversed(self._history):
@@ -281,7 +281,8 @@ def apply_change(current: Membership, change: MembershipChange, *, force: bool =
     """Return the membership that results from ``change``, or raise ``ChangeRejectedError``.
 
     ``current`` must not be joint. The result equals ``current`` if the change has no effect. ``force`` only
-    affects an ``AddLearner`` that replaces a voter, whose mode becomes ``force`` instead of ``promote``.
+    affects an ``AddLearner`` that replaces a voter: the learner gets the mode ``force`` instead of
+    ``promote``.
     """
     match change:
         case AddLearner():

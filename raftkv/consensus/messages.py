@@ -104,9 +104,9 @@ class Prepare(RequestVote, frozen=True, tag=21):
 class Promise(RequestVoteReply, frozen=True, tag=22):
     """A granted vote in Paxos (phase 1b).
 
-    If the voter's log is more up to date than the candidate's, ``entries`` holds all of the voter's entries
-    after an entry that both logs share. ``prev_log_index`` and ``prev_log_term`` identify the shared entry,
-    as in ``AppendEntries``.
+    If the candidate needs entries from the voter (``paxos.py``, rule 2), ``entries`` holds all of the voter's
+    entries after an entry that both logs share. ``prev_log_index`` and ``prev_log_term`` identify the shared
+    entry, as in ``AppendEntries``.
     """
 
     prev_log_index: Index = Index(0)
@@ -117,8 +117,8 @@ class Promise(RequestVoteReply, frozen=True, tag=22):
 class AppendEntries(WireStruct, frozen=True, tag=4):
     """Replicates the leader's entries to a follower (section 5.3).
 
-    ``entries`` directly follow ``prev_log_index``. The follower accepts them only if its log has
-    ``prev_log_term`` at that index. A message without entries just probes whether the logs match.
+    ``entries`` directly follow ``prev_log_index``. The follower rejects them if its log doesn't match the
+    leader's at that index. A message without entries just probes whether the logs match.
     """
 
     prev_log_index: Index
@@ -261,7 +261,7 @@ class ChangeMembers(WireStruct, frozen=True, tag=15):
 
     change: MembershipChange
 
-    # Whether to skip the safety checks, such as that enough new voters are reachable (changes.py).
+    # Whether to skip the safety checks, such as for unreachable voters or a lagging learner (changes.py).
     force: bool
 
 
@@ -346,9 +346,9 @@ MessageToLeader = (
 class Envelope:
     """A message with its sender, its receiver, and the sender's term when the message was created.
 
-    Peers are linked by two connections, so that heartbeats never queue behind large messages. Heartbeats and
-    other small messages use the *urgent* connection. ``bulk`` selects the *bulk* connection, for a message
-    that is large or must not overtake an earlier large message. The flag itself isn't transmitted.
+    Heartbeats and other small messages use the *urgent* connection. ``bulk`` selects a separate connection
+    for a message that is large or must not overtake an earlier large message, so that heartbeats never queue
+    behind it. The flag itself isn't transmitted.
     """
 
     sender: NodeId

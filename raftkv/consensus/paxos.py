@@ -24,16 +24,17 @@ Rules
    - If the voter lacks that entry too, it sends no entries, because none of its later entries can be
      committed.
    - The voter denies the vote if its log starts after the common entry, if the entries would exceed
-     ``RaftLimits.max_promise_bytes``, or if it knows that the candidate was removed.
+     ``RaftLimits.max_promise_bytes`` or ``max_promise_entries``, or if it knows that the candidate was
+     removed.
 
 3. *Adoption.* A better log replaces the candidate's uncommitted entries as soon as it arrives, not when the
    election is won. If it contains a different membership, votes are counted under that membership, and the
    candidate also requests votes from any new voters. If the common entry has been replaced in the meantime,
    the log can't be adopted and the vote doesn't count.
-4. *Large votes* carry so much data that they may take longer to send than an election lasts. A voter
-   therefore rejects a PreVote that would lead to a large vote until more up-to-date nodes have had time to
-   campaign, and also for a while after sending a large vote. A log that arrives after its election has ended
-   is adopted for the next election, unless the candidate has heard from a leader in the meantime.
+4. *Large promises* carry so much data that they may take longer to send than an election lasts. A voter
+   therefore rejects a PreVote that would lead to a large promise until more up-to-date nodes have had time to
+   campaign, and also for a while after sending a large promise. A log that arrives after its election has
+   ended is adopted for the next election, unless the candidate has had a leader in its current term.
 5. *Winning.* The candidate needs a majority of the membership that is in effect by then (of each voter set,
    if it is joint). From there on, everything works as in Raft: the no-op that opens the term commits the
    earlier entries.

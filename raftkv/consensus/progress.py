@@ -64,8 +64,8 @@ class SendPacer:
     def postpone_next_send(self, now_ms: float, timing: RaftTiming) -> None:
         """Restart the delay for an idle follower, because a request has just succeeded without it.
 
-        With a ``pace_ms`` of 2, each call moves the next message to 2 ms from now, but to at most 20 ms after
-        the last message. If requests stall or stop, the follower thus gets its message within 2 ms.
+        With a ``pace_ms`` of 2, a delay that is still running is extended to 2 ms from now, but to at most 20
+        ms after the last message. If requests stall or stop, the follower thus gets its message within 2 ms.
         """
         if now_ms < self.next_send_at_ms:
             max_delay_ms = min(_MAX_IDLE_PACE_INTERVALS * timing.pace_ms, timing.heartbeat_ms)
@@ -132,7 +132,7 @@ class Progress:
     heartbeat_pacer: SendPacer = field(default_factory=SendPacer)
 
     # The value of ``Leader.appended_bytes`` when ``entry_pacer`` last allowed a message. The difference from
-    # the current value is the amount of data that pacing is holding back.
+    # the current value estimates how much data pacing is holding back.
     appended_bytes_at_last_send: int = 0
 
     # Whether the follower reports no clients waiting for entries, and the leader knows of none either.
@@ -161,7 +161,7 @@ class Progress:
 
     # -- reporting commits to the follower -----------------------------------------------------------------
 
-    # The last commit index sent to the follower on the urgent connection.
+    # The commit index that the follower is assumed to know from the messages sent so far.
     sent_commit_index: Index = Index(0)
 
     # The index whose commit the follower is waiting for. The leader reports that commit without delay.
@@ -243,7 +243,7 @@ class Progress:
         """Record an outgoing AppendEntries, and return whether it must use the bulk connection.
 
         The bulk connection is needed if more than ``max_urgent_bytes`` would be in flight, or to stay behind
-        an earlier bulk message. It is never used while entries are in flight on the urgent connection.
+        an earlier bulk message. It isn't used until ``last_urgent_index`` is acknowledged.
         """
         size_bytes = sum([len(entry.data) for entry in entries])
         has_unacked_urgent = self.match_index < self.last_urgent_index

@@ -50,10 +50,10 @@ class Ready(Struct):
 
     1. Send ``messages`` immediately.
     2. Make ``write`` durable. Writes must complete in order.
-    3. Send ``promises`` only once this Ready's write *and every earlier write* are durable. If no write is
-       outstanding, send them immediately.
-    4. If there was a write, then call ``ConsensusNode.on_persisted(write_id)``, which returns whether
-       another turn is needed.
+    3. Send ``messages_after_persist`` only once this Ready's write *and every earlier write* are durable. If
+       no write is outstanding, send them immediately.
+    4. If there was a write, then call ``ConsensusNode.on_persisted(write_id)``, which returns whether another
+       turn is needed.
     5. If ``installed_snapshot`` is set, replace the state machine with that snapshot, which covers all
        earlier entries.
     6. Apply ``committed`` in log order. There is no need to wait for the local disk, because these entries
@@ -68,8 +68,7 @@ class Ready(Struct):
     messages: tuple[Envelope, ...] = ()
     write: StorageWrite | None = None
 
-    # Messages of any type that vouch for durable state, such as votes and acknowledgements of entries. The
-    # Paxos ``Promise`` message is only one of them.
+    # Messages that vouch for durable state, such as votes and acknowledgements of entries.
     messages_after_persist: tuple[Envelope, ...] = ()
 
     # Identifies ``write``, including how far the log is durable once it completes.
@@ -84,5 +83,5 @@ class Ready(Struct):
     # The leader's replies to ``ConsensusNode.change_members`` requests.
     change_replies: tuple[MembershipReplyWithTerm, ...] = ()
 
-    # The leader's rejections of ``ConsensusNode.transfer_leadership`` requests.
+    # A remote leader's rejections of ``ConsensusNode.transfer_leadership`` requests.
     transfer_rejections: tuple[TransferRejected, ...] = ()

@@ -38,7 +38,7 @@ class LeaderTransferHandler:
         If ``target`` is None, the best-suited member is chosen. If a transfer is already in progress:
 
         - None or the same target lets it continue, without extending its deadline.
-        - A different target replaces it.
+        - A different target replaces it, unless that target is rejected.
         - This node's own id cancels it.
         """
         state = self._state
@@ -96,8 +96,8 @@ class LeaderTransferHandler:
         ):
             return False
 
-        # The follower's position is still unknown, because it has just connected or we were just elected.
-        # Assume that it can catch up.
+        # The follower's position is still unknown, typically because it has just connected or we were just
+        # elected. Assume that it can catch up.
         if progress.mode is ReplicationMode.PROBE:
             return True
         first_window = log.slice(Index(match_index + 1), self._state.limits.max_inflight_bytes)

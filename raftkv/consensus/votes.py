@@ -17,8 +17,8 @@ def evaluate_candidate_log(
 ) -> tuple[Entry, ...] | None:
     """Return None if the vote must be denied, or else the entries to send with it (possibly none).
 
-    These are all entries after the last one that both logs are known to share. The vote is denied if they are
-    compacted or exceed ``limits``.
+    A candidate that needs entries gets all those after the last one that both logs are known to share. The
+    vote is denied if they are compacted or exceed ``limits``.
     """
     if log.is_candidate_up_to_date(request.last_log_index, request.last_log_term):
         return ()
@@ -26,7 +26,8 @@ def evaluate_candidate_log(
         # A Raft candidate must not be behind.
         return None
 
-    # The candidate has every entry of its last term up to its last index, so any such entry is in both logs.
+    # Look for the last common entry. The candidate has every entry of its last term up to its last index, so
+    # if the voter has such an entry, it is in both logs.
     common_index = log.find_last_possible_match(request.last_log_index, request.last_log_term)
     is_in_both_logs = log.matches(common_index, request.last_log_term)
     if not (is_in_both_logs and request.commit_index <= common_index <= request.last_log_index):
@@ -43,5 +44,5 @@ def evaluate_candidate_log(
     # Only possible with a faulty candidate whose commit index is beyond the end of its log.
     if not entries:
         return None
-    fits_in_vote = entries[-1].index == log.last_index and len(entries) <= limits.max_promise_entries
-    return entries if fits_in_vote else None
+    fits_in_promise = entries[-1].index == log.last_index and len(entries) <= limits.max_promise_entries
+    return entries if fits_in_promise else None

@@ -48,7 +48,7 @@ _MAX_BATCH_JOBS = 20
 # trailing bytes.
 _CLAIM_PADDING = b" " * 200
 _MAY_REPEAT_WARNING = "raftkv was restored or recovered, so the job %r may repeat runs"
-# After a restore, a run that is later than this gets the warning above.
+# After a restore, a run that is overdue by more than this gets the warning above.
 _OVERDUE_THRESHOLD = timedelta(seconds=1)
 _RETRY_DELAY = timedelta(seconds=1)
 # Time limits for claiming a batch, as fractions of the takeover delay: when to stop adding jobs, and when to
@@ -93,8 +93,8 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         self._known_index_entries: set[_KeyAndModRevision] = set()
         # The index entries that are stale, or whose jobs this process can't run.
         self._ignored_index_entries: set[_KeyAndModRevision] = set()
-        # The main loop sleeps until the earlier of these: the first due timestamp when it last read the index
-        # (None until it has), and the first one added since then.
+        # The main loop sleeps until the earlier of these: the earliest due timestamp when it last read the
+        # index (None until it has), and the earliest one added since then.
         self._planned_wakeup_timestamp: str | None = None
         self._earliest_added_timestamp = _NEVER_DUE
 
@@ -130,7 +130,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             raise ConflictingIdError(job.id)
 
     def update_job(self, job: Job) -> None:
-        """Store a changed job. The main loop also calls this after a run, which completes its claim."""
+        """Store a changed job. The main loop's call after it has submitted a run completes the claim."""
         if job.id in self._claimed_jobs and self._claimed_jobs[job.id] is job:
             self._complete_claim(job.id, job.next_run_time)
             return
@@ -153,7 +153,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
                 return
 
     def remove_job(self, job_id: str) -> None:
-        """Delete a job. The main loop also calls this after a job's last run, which completes its claim."""
+        """Delete a job. The main loop's call after it has submitted the last run completes the claim."""
         if job_id in self._claimed_jobs:
             self._complete_claim(job_id, next_run_time=None)
             return

@@ -84,7 +84,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
 
     def tick(self) -> float:
         """Send the tasks that are due, and return the number of seconds until the next tick."""
-        # Claim no run while its task can't be sent.
+        # The first tick waits for the broker. That must not happen while this process holds a claimed run.
         self._wait_for_broker()
         check_delays_s = [self.max_interval]
         try:
@@ -214,7 +214,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         return _ScheduleStatus(is_due, next_check_in_s)
 
     def _take_over_unsent_runs(self, entry: ScheduleEntry, markers: list[raftkv.Item]) -> None:
-        """Coalesce the entry's expired markers into one run, and send it."""
+        """Coalesce the entry's expired markers into one run, and send it unless it predates a restore."""
         if not markers:
             return
         now = self._client.now()

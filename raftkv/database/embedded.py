@@ -20,13 +20,13 @@ from raftkv.state_machine.store.row import Item, to_stored_key
 
 
 class WriteOptions(TypedDict, total=False):
-    """The keyword arguments common to writes. See the module docstring of ``database.py``."""
+    """The keyword arguments common to writes."""
 
     # An absolute event loop time in seconds, such as ``loop.time() + 5``.
     deadline: Required[float]
     # Makes retries safe: within an hour, writes with the same idempotency key are applied only once.
     idempotency_key: str | None
-    # The user who owns the write's idempotency key and leases.
+    # The owner of the idempotency key. New leases count towards this user's share of the lease limit.
     user: str
 
 

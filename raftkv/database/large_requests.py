@@ -145,7 +145,7 @@ def apply_read_limit(results: Sequence[Any], already_read_bytes: int = 0) -> tup
     limited_results = list(results)
     kept_bytes = 0
 
-    # Fast path for most large requests.
+    # Fast path: most large batches only write.
     has_only_writes = {PutResult, DeleteResult}.issuperset(map(type, results))
     if has_only_writes:
         return limited_results, 0

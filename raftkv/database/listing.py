@@ -40,7 +40,10 @@ _NEXT_KEY_SUFFIX = b"\0"
 
 
 class RangeView:
-    """A key range as of one revision. Reads raise ``RevisionCompacted`` once that revision is compacted."""
+    """A key range as of one revision.
+
+    Reads raise ``RevisionCompacted`` once neither memory nor the archive has that revision.
+    """
 
     def __init__(
         self,
@@ -99,10 +102,12 @@ class RangeView:
         max_bytes: int | None = None,
         keys_only: bool = False,
     ) -> ListingPage:
-        """Return up to ``limit`` items and folders (common prefixes, as in S3), or all if it is None.
+        """Return a page of items and folders (common prefixes, as in S3), reading it in several steps.
 
-        ``resume_key`` comes from the previous page. In the range ``[a, z)``, resuming at ``m`` reads ``[m,
-        z)``, or ``[a, m)`` in reverse.
+        The arguments are as for ``RangeReader.read_page``, but ``limit`` may be None for no limit.
+
+        ``resume_key`` comes from the previous page. For example, resuming the range ``[a, z)`` at ``m`` reads
+        ``[m, z)``, or ``[a, m)`` in reverse.
         """
         items: list[tuple[bytes, Item]] = []
         folders: list[bytes] = []
@@ -135,7 +140,10 @@ class RangeView:
     async def read_rows(
         self, limit: int, resume_key: bytes | None, *, reverse: bool
     ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
-        """Return up to ``limit`` (key, encoded item) pairs, and the resume key (None at the end)."""
+        """Return up to ``limit`` (key, encoded item) pairs, and the resume key (None at the end).
+
+        As with ``RangeReader.read_rows``, more rows may follow even if the list is empty.
+        """
         if await self._try_refresh_memory_reader():
             return self._memory_reader.read_rows(limit, resume_key, reverse=reverse)
         start, end = self._remaining_range(resume_key, reverse=reverse)
@@ -188,9 +196,8 @@ class RangeView:
         """Return a reader for roughly the first ``limit`` keys of a range, and the key to resume at.
 
         The reader starts from the current rows, and substitutes the archived rows of the keys that have
-        changed since ``self.revision``. For example, to read revision 10 when only ``b`` has changed since,
-        at revision 12, it uses the row of ``b`` that revision 12 replaced, and the current rows of all other
-        keys.
+        changed since ``self.revision``. For example, if the only change since then is a put of ``b``, it uses
+        the row that this put replaced, and the current rows of all other keys.
         """
         store = self._store
         archive = self._archive

@@ -76,7 +76,7 @@ class UnprivilegedNode(Protocol):
         """Make the leader keep this node up to date for stale reads. Never raises.
 
         This usually returns immediately. If the leader may have deferred entries because this node was idle,
-        the call waits for them, but only for a few milliseconds.
+        the call waits briefly for them (on the order of milliseconds).
         """
         ...
 
@@ -99,16 +99,16 @@ class UnprivilegedNode(Protocol):
     def staleness_ms(self) -> float | None:
         """Return the time in ms since this node last learned that it had applied all committed entries.
 
-        This excludes the transit time of the leader's message. Returns None if the node hasn't heard from a
-        leader yet, or knows that it isn't a member.
+        This excludes the transit time of the leader's message. Returns None if the node hasn't caught up with
+        a leader since startup, or knows that it isn't a member.
         """
         ...
 
     def staleness_upper_bound_ms(self) -> float | None:
         """Return an age in ms such that this node has applied every write that was acknowledged longer ago.
 
-        ``staleness_ms`` is an estimate, whereas the leader has confirmed this bound. Returns None if the node
-        has never requested a confirmation, or knows that it isn't a member.
+        ``staleness_ms`` is an estimate, whereas a quorum has confirmed this bound. Returns None if no bound
+        has been confirmed yet, or if the node knows that it isn't a member.
         """
         ...
 
@@ -260,6 +260,6 @@ class NodeInterface(UnprivilegedNode, Protocol):
         """Change the membership, and return the index that completes the change once it is applied locally.
 
         Raises ``ChangeRefused`` if the change is rejected, or another ``RaftkvError``. A rejection's outcome
-        is ``unknown`` if another attempt to send the change to a leader may take effect.
+        is ``not_applied``, or ``unknown`` if the change was resent and another copy may still take effect.
         """
         ...

@@ -106,8 +106,8 @@ def _describe_condition(condition: Condition | None) -> str:
 def encode_text_or_base64(field_name: str, data: bytes) -> dict[str, Any]:
     """Encode bytes as a JSON field: as text if they are UTF-8, or else under ``<field_name>_base64``.
 
-    A large value also uses base64 if at least a quarter of it is control characters, such as NUL bytes. JSON
-    escapes each such character as six bytes, which takes 40 ms per MiB.
+    A large value also uses base64 if at least a quarter of it is ``_CONTROL_CHARS``, such as NUL bytes. JSON
+    needs up to six bytes for each of them, and escaping them takes 40 ms per MiB.
     """
     if len(data) <= ALWAYS_TEXT_BYTES or _is_mostly_printable(data):
         try:

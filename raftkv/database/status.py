@@ -1,7 +1,7 @@
 """Type definitions for ``NodeStatus``, the response of ``GET /v1/status``. All values are JSON types.
 
-Each field is declared once, in the ``TypedDict`` of the component that produces it. The field names can't
-change, because clients and other nodes read them.
+Fields are grouped by the component that produces them. To add a field, declare it here, and mypy shows where
+it must be produced. The field names can't change, because clients and other nodes read them.
 
 Read fields as ``status["name"]``, because mypy may miss a misspelled name in ``get``.
 """
@@ -104,7 +104,7 @@ class StatusReportForPeers(
 
 
 class ScrubStatus(TypedDict):
-    """The results of scrubbing (checking files for corruption). Counters start at zero on node startup."""
+    """The results of scrubbing (checking files for corruption) since this node started."""
 
     # The number of corruptions found, and a description of the latest.
     found: int
@@ -207,7 +207,10 @@ class LeaderStatus(TypedDict, total=False):
 
 
 class ClockStatus(TypedDict, total=False):
-    """The Unix time that a majority's clocks agree on, or None. Omitted if the node keeps no history."""
+    """The Unix time on which the voters agree, or None until a majority has reported.
+
+    Omitted on simulated nodes that have no wall clock.
+    """
 
     wall_ms: int | None
 

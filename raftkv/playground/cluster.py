@@ -1,7 +1,6 @@
 """Process management and fault injection for the playground's cluster.
 
-The cluster's peer traffic passes through TCP relays (``relays.py``), so that links can be cut or delayed.
-That of an optional second group doesn't.
+The main cluster's peer traffic passes through TCP relays (``relays.py``), so links can be cut or delayed.
 """
 
 from __future__ import annotations

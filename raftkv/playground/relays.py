@@ -3,8 +3,8 @@
 Each node reaches each peer through a dedicated relay, which can break the link in two ways:
 
 - ``block`` holds back all data, which looks like a network that drops packets.
-- ``abort_and_reject_connections`` acts on one node's side only. The other node notices nothing, so its
-  connections are left half-open.
+- ``abort_and_reject_connections`` also aborts the connections on one node's side, and rejects new ones. The
+  other node isn't notified, so its connections are left half-open.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class TcpRelay:
         self._unblocked_event.set()
         self._is_rejecting = False
         self._tasks: set[asyncio.Task[None]] = set()
-        # The open connections between the relay and each of its two peers, by peer name.
+        # The open connections between the relay and each of its two endpoints, by endpoint name.
         self._writers: dict[str, set[asyncio.StreamWriter]] = {source.name: set(), target.name: set()}
         self._server: asyncio.Server | None = None
 
@@ -71,11 +71,11 @@ class TcpRelay:
         """Hold back all data in both directions until ``heal`` is called."""
         self._unblocked_event.clear()
 
-    def abort_and_reject_connections(self, peer: RelayEndpoint) -> None:
-        """Abort the connections on ``peer``'s side and reject new ones. The other peer isn't notified."""
+    def abort_and_reject_connections(self, endpoint: RelayEndpoint) -> None:
+        """Block the relay, abort the connections on ``endpoint``'s side only, and reject new ones."""
         self.block()
         self._is_rejecting = True
-        for writer in self._writers[peer.name]:
+        for writer in self._writers[endpoint.name]:
             writer.transport.abort()
 
     def heal(self) -> None:
@@ -93,8 +93,8 @@ class TcpRelay:
             if not self._is_rejecting:
                 target_reader, target_writer = await asyncio.open_connection(HOST, self.target.peer_port)
                 writers[self.target.name] = target_writer
-                for name, peer_writer in writers.items():
-                    self._writers[name].add(peer_writer)
+                for name, endpoint_writer in writers.items():
+                    self._writers[name].add(endpoint_writer)
                 await asyncio.gather(
                     self._forward_stream(reader, target_writer, self.target),
                     self._forward_stream(target_reader, writer, self.source),
@@ -103,9 +103,9 @@ class TcpRelay:
             # The target is down, or the relay is being closed.
             pass
         finally:
-            for name, peer_writer in writers.items():
-                peer_writer.transport.abort()
-                self._writers[name].discard(peer_writer)
+            for name, endpoint_writer in writers.items():
+                endpoint_writer.transport.abort()
+                self._writers[name].discard(endpoint_writer)
             self._tasks.discard(task)
 
     async def _forward_stream(

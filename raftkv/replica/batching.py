@@ -1,8 +1,8 @@
 """Queues commands and groups them into batches, one per log entry (docs/decisions/17-work-budget.md).
 
 The state machine limits the work per batch, counted in steps of one to two microseconds
-(``state_machine/commands/cost.py``). Commands beyond that budget are postponed, and must be replicated again.
-To avoid that, the queue fills each batch according to the costs measured in earlier batches.
+(``state_machine/commands/cost.py``). Commands beyond that budget, except for some cheap ones, are postponed
+and must be replicated again. To avoid that, the queue estimates each command's cost from earlier batches.
 
 These estimates are local to this node. A wrong estimate affects performance, but not correctness.
 """
@@ -115,7 +115,7 @@ class CommandQueue:
         if size_bytes <= _SMALL_BATCH_BYTES:
             # Allow a margin, because even an ordinary full batch overshoots by its last command.
             return estimated_steps > 2 * _BATCH_STEP_BUDGET
-        # A huge value may cost proportionally more, because ``max_inflight_bytes`` already throttles it.
+        # Raise the threshold for an oversized batch, because ``max_inflight_bytes`` already throttles it.
         oversize_factor = max(1, size_bytes / self._limits.max_batch_bytes)
         return estimated_steps >= _BATCH_STEP_BUDGET * oversize_factor
 
@@ -130,8 +130,8 @@ class CommandQueue:
     def pop_batch(self) -> list[PendingCommand]:
         """Remove and return the commands for the next batch, in execution order.
 
-        Lease renewals go first. Behind expensive commands, those that carry a user or an idempotency key
-        could be postponed.
+        Lease renewals go first, because a renewal that carries a user or an idempotency key could be
+        postponed if it followed expensive commands.
 
         Renewals and regular commands can each claim half of ``max_batch_commands``, if size and cost allow.
         """
@@ -153,7 +153,7 @@ class CommandQueue:
         return renewals + regular_commands
 
     def _pop_regular_commands(self, max_count: int) -> list[PendingCommand]:
-        """Pop the commands that fit in ``_BATCH_STEP_BUDGET``, plus the oldest command that doesn't fit.
+        """Pop commands within the count, size and step limits. One command may exceed the step budget.
 
         Cheap commands may overtake expensive ones. For example, with a budget of 2,000 steps and a queue of A
         (1,500), B (900), C (900) and D (100), the result is A, D, B, and C stays queued.
@@ -185,7 +185,7 @@ class CommandQueue:
         if first_over_budget is not None:
             # In the last position, its cost can't cause another command to be postponed.
             selected.append(first_over_budget)
-            # Prevent starvation: new commands with underestimated costs could postpone it again and again.
+            # Move postponed commands to the front, or new ones with underestimated costs could starve them.
             if first_over_budget.was_postponed:
                 selected.sort(key=lambda command: command.was_postponed, reverse=True)
         return selected

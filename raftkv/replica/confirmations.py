@@ -1,10 +1,10 @@
 """Waiting until every member has applied a write and has it on disk (``?replicated=all``, decision 107).
 
-The node that serves the client queries each member directly. A committed index identifies the same entry in
-every term, so this is independent of leaders and elections.
+The node that serves the client queries each member directly, and only while a request is waiting. A committed
+index identifies the same entry in every term, so this is independent of leaders and elections.
 
-Afterwards, even a stale (local) read on any member sees the write. A member that restarts serves no such
-reads until it has reapplied the entry (``FollowerHandler._maybe_mark_up_to_date``).
+Once all have confirmed, even a stale (local) read on any member sees the write. A member that restarts serves
+no such reads until it has reapplied the entry (``FollowerHandler._maybe_mark_up_to_date``).
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ class _ClientRequest(NamedTuple):
 class PendingReplicationConfirmations:
     """Tracks the client requests that wait for all members, and replies to other members' queries.
 
-    Implements ``RequestTracker``. A request's result is the sorted list of members that haven't confirmed.
+    Implements ``RequestTracker``. A request's result is the sorted list of members that haven't confirmed,
+    which is empty on success.
     """
 
     def __init__(self, node: ConsensusNode, context: TrackerContext, *, resend_interval_ms: float) -> None:
@@ -56,7 +57,7 @@ class PendingReplicationConfirmations:
 
     @property
     def has_pending_work(self) -> bool:
-        """Whether a client's request or a peer's query is pending."""
+        """Whether ``before_ready`` must run after this node applies an entry or writes one to disk."""
         return bool(self._client_requests or self._peer_queries)
 
     @property
@@ -80,6 +81,7 @@ class PendingReplicationConfirmations:
         if isinstance(message, AppliedIndexRequest):
             self._peer_queries[sender] = message
             self._register_as_active()
+            # The leader is queried too, which makes it send the entries that it deferred for idle followers.
             self._node.wake_followers()
         elif self._client_requests:
             self._confirmed_index_by_member[sender] = max(
@@ -148,8 +150,9 @@ class PendingReplicationConfirmations:
     def _get_confirmed_indexes(self) -> dict[NodeId, Index]:
         """Return the index that each member has confirmed, sorted by member.
 
-        A member counts from when its addition is in the log until its removal commits. Once it learns of its
-        removal, it serves no stale reads until it is added back (``Replica._update_is_member``).
+        This covers the committed membership and any later ones in the log, so requests wait for a member
+        until its removal commits. Once a node learns of its removal, it serves no stale reads until it
+        applies the entry that adds it back (``Replica._update_is_member``).
         """
         members = {
             member

@@ -42,7 +42,7 @@ class _PendingChange:
     force: bool
     deadline_ms: float
 
-    # Where the last attempt went. None before the first attempt, and after a leader change.
+    # The leader and term at the last attempt. None before the first attempt.
     last_leader_and_term: tuple[NodeId | None, Term] | None = None
 
     resend_due_at_ms: float = _IMMEDIATELY

@@ -54,14 +54,14 @@ class ReplicaLimits:
     # Total size of the command queue.
     max_waiting_bytes: int = 64 << 20
 
-    # Limit on the cost of the entries applied in one *turn* (iteration of the replica's loop), in steps of
-    # one to two microseconds. The turn ends after the entry that reaches this limit.
+    # Limit on the cost of the entries applied in one *turn* (iteration of the replica's loop), in the steps
+    # of ``state_machine/commands/cost.py``. The turn ends after the entry that reaches this limit.
     max_turn_work: int = 2_500
 
     # Cap on the exponential backoff between resends of a batch.
     max_resend_ms: float = 5_000.0
 
-    # Time to wait for the leader's reply before resending a request. Batches add up to 50% jitter.
+    # Time to wait for a reply before resending a request. Batches add up to 50% jitter.
     resend_ms: float = 300.0
 
     # Worst-case bandwidth (1 Mbit/s), used to extend the resend timeout of large batches.

@@ -41,9 +41,9 @@ class LogWriter(Storage, Protocol):
     """The writer of the write-ahead log. Implemented by ``storage.disk.WalWriterThread``."""
 
     def compact_through(self, index: Index, on_done: Callable[[], None]) -> None:
-        """Make the entries through ``index`` irreplaceable, and queue the removal of their segments.
+        """Queue the removal of the segments that end at or before ``index``.
 
-        Snapshots must cover these entries.
+        Snapshots must cover the entries through ``index``, which can no longer be overwritten afterwards.
         """
         ...
 
@@ -86,7 +86,7 @@ class PeerTransport(Transport, Protocol):
         ...
 
     def get_rejections(self) -> Mapping[NodeId, tuple[CloseCode, str]]:
-        """Return the close code and reason of each node that currently rejects this node's connections."""
+        """Return the close code and reason of each node that rejects this node's cluster id or data."""
         ...
 
     def last_connected_with_directory_id(self, node: NodeId, directory: str) -> bool:
@@ -154,9 +154,7 @@ class NodeEnvironment(Protocol):
     def secrets(self) -> NodeSecrets: ...
 
     @property
-    def data_dir_lock(self) -> FileLock:
-        """The lock on the data directory."""
-        ...
+    def data_dir_lock(self) -> FileLock: ...
 
     @property
     def wall_clock(self) -> Callable[[], float] | None:
@@ -205,12 +203,12 @@ class NodeEnvironment(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class TaskIntervals:
-    """The intervals of a node's periodic tasks. Only the simulator overrides the defaults."""
+    """The intervals of a node's periodic tasks. Only simulations override the defaults."""
 
     # The interval between status reports to peers.
     status_s: float = 0.25
 
-    # The interval between the leader's checks for expired leases and other housekeeping.
+    # The interval of the leader's housekeeping, which bounds the delay until it notices an expired lease.
     housekeeping_s: float = 0.1
 
     # The interval between checks of the free disk space.

@@ -30,7 +30,7 @@ def report_fatal_state_machine_error(node_id: str, error: CustomMachineError) ->
 
 
 class SkippedCommandMonitor:
-    """Logs a periodic error once a node without a custom state machine has skipped a custom command.
+    """Logs an error if a node without a custom state machine has skipped a custom command.
 
     The node keeps running, because otherwise one stray command would permanently stop a cluster that has no
     custom state machine.
@@ -42,7 +42,7 @@ class SkippedCommandMonitor:
         self._next_report_at_s = -math.inf
 
     def log_error_if_due(self) -> None:
-        """Log the error if it is due. Called after the node has applied entries."""
+        """Log the error at most once a minute. Call this after applying entries."""
         if not self._machine.has_skipped_custom_command:
             return
         now_s = asyncio.get_running_loop().time()

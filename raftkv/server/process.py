@@ -41,8 +41,7 @@ _MAX_GC_OBJECTS = 600_000
 # the process group.
 _SIGNAL_DEBOUNCE_S = 0.5
 
-# With the default switch interval, the disk thread would wait up to 5 ms for the event loop to release the
-# GIL.
+# By default, the disk thread would wait up to 5 ms for the event loop to release the GIL.
 _GIL_SWITCH_INTERVAL_S = 0.0005
 
 # The whole stack of each thread counts against `ulimit -d`. With Linux's default of 8 MiB, a node's threads
@@ -166,8 +165,7 @@ async def run_periodic_gc(count_keys: Callable[[], int]) -> None:
     before its first full collection.
     """
     # Each stored key accounts for two bytes objects: the key and its row (the encoded value and metadata). Up
-    # to Python 3.13, the collector skips them, because it doesn't track a dictionary that contains only
-    # bytes.
+    # to Python 3.13, the collector skips them, because it doesn't track a dict that contains only bytes.
     unscanned_objects_per_key = 0 if gc.is_tracked({b"key": b"row"}) else 2
     while True:
         await asyncio.sleep(_FULL_GC_INTERVAL_S)

@@ -1,6 +1,7 @@
 """Support for ``min_revision``: delays a read until this node has applied the requested revision.
 
-Waiting reads are checked after each iteration of the driver loop. The revision advances at no other time.
+Waiting reads are checked after each *turn* (iteration of the driver) that may have changed the state machine.
+The revision advances at no other time.
 """
 
 from __future__ import annotations

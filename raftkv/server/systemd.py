@@ -16,8 +16,7 @@ from raftkv.server.bootstrap.restoring import RestoringPhase
 logger = get_logger(__name__)
 
 # After waiting this long, typically for a quorum, the node notifies systemd although it isn't ready.
-# Otherwise, starting a cluster's first node would block the operator or script that has to start the second
-# node.
+# Otherwise, starting a cluster's first node would block the operator or script that starts the others.
 _QUORUM_TIMEOUT_S = 30.0
 _POLL_INTERVAL_S = 0.1
 

@@ -1,8 +1,8 @@
 """Deterministic, single-threaded cluster simulation: real nodes with a virtual clock, network and disks.
 
-The same seed and commit always produce the same run, byte for byte: all randomness comes from
-``random.Random(seed)``, all time comes from ``SimWorld``, and no iteration order varies between processes.
-``simulate_seed`` runs one seed, and ``raftkv simulate`` runs many.
+The same seed and commit always produce the same run, byte for byte: all randomness is derived from the seed,
+all time comes from ``SimWorld``, and no iteration order varies between processes. ``simulate_seed`` runs one
+seed, and ``raftkv simulate`` runs many.
 """
 
 import raftkv.server  # noqa: F401 - imported first, because its error says how to install missing packages

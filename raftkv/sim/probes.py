@@ -156,7 +156,7 @@ PROBES = (
     "log lost its end after a crash",
     "log lost its end after an orderly stop",
     "log used without its snapshot",  # a node starts from its log, because its snapshot is corrupt
-    "lost disk rejected",  # a node whose disk was replaced may not rejoin
+    "lost disk rejected",  # a node can't join, for example because its disk was replaced
     "member outside the core recovered",  # the core is the majority of nodes that is healed first
     "member replaced",
     "member replaced after the faults",

@@ -19,7 +19,7 @@ from raftkv.sim.sharding.groups import ShardedSimulation
 from raftkv.sim.world.plan import ScheduledFault
 from raftkv.sim.world.story import RecordedTrace
 
-# Unless the caller chooses, one in this many unsharded seeds runs a ``HistorySimulation``.
+# If ``test_history`` is None, one in this many single-group seeds runs a ``HistorySimulation``.
 HISTORY_SEED_INTERVAL = 8
 
 # One in this many two-group seeds runs an ``InitialShardingSimulation``, which lists keys on lagging nodes
@@ -49,7 +49,7 @@ class SimulationReport:
     outcomes: Mapping[str, int]
     node_count: int
 
-    # The attempted faults of each Raft group in turn, in chronological order.
+    # The attempted faults, ordered by Raft group and then by time.
     faults: tuple[ScheduledFault, ...] = ()
     # Coverage counters: how often each rare situation occurred.
     probes: Counter[str] = field(default_factory=Counter)
@@ -146,7 +146,7 @@ def record_simulation(
     """Run a seed like ``simulate_seed``, and return its events for display as a sequence diagram."""
     sim = _create_simulation(seed, fault_numbers, consensus, group_count, test_history)
     world = sim.world
-    # Also record all peer messages except heartbeats.
+    # Also record peer messages, except for periodic ones such as heartbeats.
     world.is_story_detailed = True
     failure = run_and_report(sim).failure or ""
     actors = sorted({name for step in world.timeline_events for name in (step.node, *step.others) if name})

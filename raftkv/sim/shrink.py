@@ -21,7 +21,7 @@ def shrink_failing_run(
     best = report
 
     def try_faults(faults: frozenset[int]) -> list[int] | None:
-        """Run with ``faults``. Return the injected faults if this is the new best run, or else None."""
+        """Run with ``faults``. Return the attempted faults if this is the new best run, or else None."""
         nonlocal best
         candidate = run_with_faults(report.seed, faults)
         fails_the_same_way = _get_failure_type(candidate) == _get_failure_type(report)
@@ -40,17 +40,17 @@ def minimize_faults(
     """Remove ever smaller chunks of ``faults`` while the run still fails, and return the remaining faults.
 
     This is Zeller and Hildebrandt's ddmin (2002), testing only the complements and not the subsets.
-    ``try_faults`` runs with the given fault numbers. It returns the numbers of the faults that were actually
-    injected, or None if the run doesn't fail.
+    ``try_faults`` runs with the given fault numbers. It returns those that the run reached, or None if it
+    didn't reproduce the failure.
     """
     runs_left = max_runs
     chunk_size = max(1, len(faults) // 2)
     while faults and chunk_size:
         for complement in _list_chunk_complements(faults, chunk_size)[:runs_left]:
             runs_left -= 1
-            if (injected := try_faults(frozenset(complement))) is not None:
-                faults = injected
-                chunk_size = min(chunk_size, max(1, len(injected) // 2))
+            if (reached := try_faults(frozenset(complement))) is not None:
+                faults = reached
+                chunk_size = min(chunk_size, max(1, len(reached) // 2))
                 break
         else:
             chunk_size //= 2
@@ -67,5 +67,5 @@ def _list_chunk_complements(faults: Sequence[int], chunk_size: int) -> list[list
 
 
 def _get_failure_type(report: SimulationReport) -> str | None:
-    """Return the name of the run's exception type, or None. The message is dropped, because it varies."""
+    """Return the run's exception type, or None. The message is dropped, as its indexes and names vary."""
     return None if report.failure is None else report.failure.partition(":")[0]

@@ -1,8 +1,8 @@
 """Setting up a data directory: creating the node's identity, and its log once it joins a cluster.
 
-Until the node belongs to a cluster, it has cast no votes and acknowledged no entries, so it has no log. Its
-directory holds only the identity file and, if it was restored from a backup, *seed data*: a snapshot in
-``restored/``, which ``NodeIdentity.starting_data`` describes.
+Until the node belongs to a cluster, it has cast no votes and acknowledged no entries, so it needs no log. Its
+state is the identity file and, if it was restored from a backup, *seed data*: a snapshot in ``restored/``,
+which ``NodeIdentity.starting_data`` describes.
 
 - ``initialize_log`` creates the log before it writes the cluster id to the identity file. A crash between the
   two steps leaves a log next to an identity without a cluster id, and that log is recreated.
@@ -74,10 +74,10 @@ _LOG_CREATION_INCARNATION = 1
 
 @dataclass(frozen=True, slots=True)
 class InitialClusterState:
-    """The initial state of a new cluster, which is the same on all initial members."""
+    """The state with which a node enters a cluster. It is the same on all nodes that bootstrap together."""
 
     cluster_id: str
-    # The peer addresses of the initial members.
+    # The peer addresses of the initial members, or of the known members if the cluster is already running.
     contacts: Mapping[NodeId, str]
     # The (kind, data) of the first log entries after any seed data. May be empty if the cluster is already
     # running, in which case its leader sends this node all data.
@@ -89,9 +89,12 @@ class InitialClusterState:
 def load_or_create_identity(files: FileSystem, directory: Path, node_id: NodeId) -> NodeIdentity:
     """Return the identity stored in ``directory``, creating one durably if there is none.
 
-    The caller must hold the directory's lock. Raises ``FatalNodeError`` if the disk fails, or if the
-    directory is corrupt, holds an incomplete restore, belongs to another node that has joined a cluster, or
-    was written by a release that had no identity file.
+    The caller must hold the directory's lock. Raises ``FatalNodeError`` with one of these exit codes:
+
+    - 65 if the directory is corrupt, or holds an incomplete restore.
+    - 73 or 74 if the disk is full or fails.
+    - 78 if the directory belongs to another node that has joined a cluster, or was written by an incompatible
+      release, such as one that had no identity file.
     """
     identity = read_and_verify_identity(files, directory, node_id)
     if identity is None:
@@ -210,7 +213,7 @@ def initialize_log(
     initial_state: InitialClusterState,
     convert_seed_chunks: Callable[[Iterable[bytes]], Iterable[bytes]] = iter,
 ) -> NodeIdentity:
-    """Create the log, make the node a member of the new cluster, and return its new identity.
+    """Create the log, record the cluster in the identity file, and return the new identity.
 
     Everything is durable on return. If ``initial_state`` has entries, any seed data is copied, which may take
     a long time. ``convert_seed_chunks`` can rewrite it on the way, e.g. to raise the revision. The default,

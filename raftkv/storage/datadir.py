@@ -118,7 +118,7 @@ def lock_data_dir(files: FileSystem, path: Path) -> FileLock:
 
 
 def renew_data_dir_lock(lock: FileLock, path: Path) -> None:
-    """Renew the lock on the data directory ``path``, in case its ``LOCK`` file was deleted.
+    """Reacquire the lock on the data directory ``path`` if its ``LOCK`` file was deleted or replaced.
 
     Raises ``FatalNodeError`` if another process has taken the lock, or ``OSError``.
     """

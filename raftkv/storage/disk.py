@@ -110,11 +110,10 @@ class WalWriterThread:
         """
         self._wal = wal
         self._release_reserve = release_reserve
-        # The highest log index passed to ``compact_through`` or ``force_discard_through``. When space
-        # runs out, the segments up to this index are removed without waiting for the queue.
+        # The highest log index passed to ``compact_through`` or ``force_discard_through``. When space runs
+        # out, the segments up to this index are removed without waiting for the queue.
         self._removable_through_index = Index(0)
-        # Segments up to this index are removed even though no snapshot covers them
-        # (``force_discard_through``).
+        # Segments up to this index are removed even though no snapshot covers them.
         self._discarded_through_index = Index(0)
         # Set by ``limit_appended_bytes``.
         self._max_appended_bytes = float("inf")
@@ -159,8 +158,8 @@ class WalWriterThread:
     def force_discard_through(self, index: Index) -> None:
         """Remove the segments that end at or before ``index``, even though no snapshot covers them.
 
-        This is the last resort on a full disk. Unlike ``compact_through``, it doesn't wait for
-        blocked writes. No more entries are written until ``limit_appended_bytes`` is called.
+        This is the last resort on a full disk, and doesn't wait for blocked writes. No more entries are
+        written until ``limit_appended_bytes`` is called.
         """
         self._max_appended_bytes = 0
         self._discarded_through_index = index
@@ -168,7 +167,7 @@ class WalWriterThread:
         self._schedule_discarded_segment_removal()
 
     def _schedule_discarded_segment_removal(self) -> None:
-        """Queue an empty removal. After each removal, the thread also deletes any discarded segments."""
+        """Wake an idle thread with a no-op compaction, after which it deletes the discarded segments."""
         self.compact_through(Index(0), lambda: None)
 
     def limit_appended_bytes(self, max_bytes: float) -> None:
@@ -454,8 +453,8 @@ class OsFileLock:
         self._path = path
         self._held_locks: dict[Path, _HeldLock] = {}
         self._is_released = False
-        # ``renew`` and ``release`` run in different threads. Never make a call that may hang while holding
-        # this mutex.
+        # ``reacquire_if_replaced`` and ``release`` run in different threads. Never make a call that may hang
+        # while holding this mutex.
         self._mutex = threading.Lock()
         try:
             self.reacquire_if_replaced()

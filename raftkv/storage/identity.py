@@ -41,9 +41,9 @@ _HEX_ID_PATTERN = re.compile(r"[0-9a-f]{16}")
 
 @dataclass(frozen=True, slots=True)
 class RestoredDataMetadata:
-    """Describes the snapshot that ``raftkv restore`` prepared for all initial members of a new cluster.
+    """Describes the snapshot (*seed data*) that ``raftkv restore`` prepared for a new cluster.
 
-    Their data must be identical.
+    The data must be identical on all initial members.
     """
 
     # The SHA-256 of the data, in hexadecimal.
@@ -103,8 +103,8 @@ def record_incarnation(
     ``number`` is the new incarnation's number according to the write-ahead log (WAL). ``registered_number``
     is the latest number recorded in the cluster membership; earlier incarnations are dropped from the file.
 
-    Raises ``FatalNodeError`` if the identity file has already reached ``number``, which means that the WAL is
-    an outdated copy.
+    Raises ``FatalNodeError`` (exit code 65) if the identity file has already reached ``number``, which means
+    that the WAL is an outdated copy.
     """
     last_number = identity.incarnation.number
     if number <= last_number:
@@ -130,7 +130,7 @@ def format_member_replacement_advice(node: str) -> str:
 def read_identity(files: FileSystem, directory: Path) -> NodeIdentity | None:
     """Read the identity file, or return None if it doesn't exist.
 
-    Raises ``FatalNodeError`` if the file is corrupt, unreadable, or from a newer release.
+    Raises ``FatalNodeError`` if it is corrupt (exit code 65), unreadable (73), or from a newer release (78).
     """
     path = directory / IDENTITY_NAME
     try:

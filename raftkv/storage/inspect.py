@@ -78,11 +78,11 @@ def dump_wal(directory: Path, files: FileSystem | None = None) -> Iterator[WalDu
     incarnation = 0
     with translate_disk_errors(directory, "reading the log", "check the path and its permissions"):
         manifest, _ = try_read_manifest(files, directory, owner=None)
-        for scan in scan_segments(files, directory, owner=None):
-            last_scan = scan
-            for batch in scan.read_batches():
+        for scanner in scan_segments(files, directory, owner=None):
+            last_scan = scanner
+            for batch in scanner.read_batches():
                 for record in (*batch.records, batch.commit_record):
-                    yield _build_dump_row(scan.path, batch.number, record)
+                    yield _build_dump_row(scanner.path, batch.number, record)
                     if record.type == RecordType.BOOT:
                         incarnation = decode_boot_record(record)
         _check_truncation_unless_manifest_changed(files, directory, manifest, last_scan, incarnation)
@@ -169,9 +169,9 @@ def verify_data_dir(directory: Path, files: FileSystem | None = None) -> dict[st
     try:
         with translate_disk_errors(directory, "reading the log", "check the path and its permissions"):
             manifest, manifest_problem = try_read_manifest(files, directory, owner=None)
-            for scan in scan_segments(files, directory, owner=None):
-                owner = scan.header.owner
-                recovery.replay_segment(scan)
+            for scanner in scan_segments(files, directory, owner=None):
+                owner = scanner.header.owner
+                recovery.replay_segment(scanner)
             _check_truncation_unless_manifest_changed(
                 files, directory, manifest, recovery.last_scan, recovery.incarnation
             )

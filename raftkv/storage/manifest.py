@@ -146,8 +146,7 @@ def check_log_not_truncated(
     segment, or None if there are no segments. ``incarnation`` is the latest incarnation recorded in the log.
     """
     if manifest is None:
-        # A crash can tear the last batch, but leaves zeros after it. A file that ends mid-batch was
-        # truncated.
+        # A crash can tear the last batch, but leaves zeros after it. Without them, the file was truncated.
         if last_scan is not None and last_scan.torn_write_error and last_scan.ends_without_padding:
             raise TruncatedLogError(last_scan.path, len(last_scan.data), "the file was shortened")
         return

@@ -54,8 +54,8 @@ from raftkv.storage.segment import (
 )
 
 NO_HARD_STATE = HardState(Term(0), None)
-# A node's *incarnation* counts its starts. Its request ids consist of the incarnation plus 32 more bits, and
-# must fit in a signed 64-bit integer.
+# A node's *incarnation* counts its starts. The ids of its read requests consist of the incarnation plus 32
+# more bits, and must fit in a signed 64-bit integer.
 MAX_INCARNATION = (1 << 31) - 1
 
 
@@ -67,7 +67,7 @@ class _TermRun(NamedTuple):
 
 
 class LogTermTracker:
-    """Tracks the log's last entry and the term of every entry, without storing the other entries.
+    """Tracks the log's last entry and the entries' terms, without storing the other entries.
 
     Both recovery and ``Wal`` use it to validate new entries. The log's *boundary* is the position just before
     its first entry.
@@ -230,7 +230,7 @@ class WalRecoveryState:
     batch_count: int = 0
     # The number of records, excluding the COMMIT record that ends each batch.
     record_count: int = 0
-    # The total size of all segments, excluding any torn tail.
+    # The total size of all segments, excluding unused space and any torn tail.
     total_bytes: int = 0
     # True during the first batch of a log whose oldest segments were removed. That batch's POSITION record
     # says where the remaining log starts.
@@ -248,40 +248,40 @@ class WalRecoveryState:
         """The size of the torn batch, which was never acknowledged."""
         return self.last_scan.torn_write_bytes if self.last_scan else 0
 
-    def replay_segment(self, scan: SegmentScanner) -> None:
+    def replay_segment(self, scanner: SegmentScanner) -> None:
         """Replay the batches of the next segment. After compaction, the first may start at any log index."""
-        header = scan.header
+        header = scanner.header
         is_first_after_compaction = not self.segments and header.number > 1
         self.awaits_start_position = is_first_after_compaction
         # After compaction, the log's start is unknown until the first batch has been replayed.
         if not self.awaits_start_position:
-            self._check_first_index(scan)
+            self._check_first_index(scanner)
         # ``NO_SNAPSHOT`` is the position before index 1.
         preceding_position = NO_SNAPSHOT if header.first_index == 1 else None
-        self.segments.append(SegmentInfo(scan.path, preceding_position))
-        self.last_scan = scan
+        self.segments.append(SegmentInfo(scanner.path, preceding_position))
+        self.last_scan = scanner
         # Look up the method only once, because the loop runs for every record.
-        apply_record = self.replay_record
+        replay_record = self.replay_record
         try:
-            for batch in scan.read_batches():
+            for batch in scanner.read_batches():
                 for record in batch.records:
-                    apply_record(scan.path, record)
+                    replay_record(scanner.path, record)
                 self.batch_count += 1
                 self.record_count += len(batch.records)
                 if self.awaits_start_position:
-                    self._check_first_index(scan)
+                    self._check_first_index(scanner)
                     self.awaits_start_position = False
         finally:
-            self.total_bytes += scan.valid_bytes
+            self.total_bytes += scanner.valid_bytes
 
-    def _check_first_index(self, scan: SegmentScanner) -> None:
+    def _check_first_index(self, scanner: SegmentScanner) -> None:
         """Raise ``CorruptionError`` unless the segment begins right after the log replayed so far."""
         last_index = self.log.term_tracker.last_position.index
-        if scan.header.first_index != last_index + 1:
+        if scanner.header.first_index != last_index + 1:
             problem = (
-                f"begins at index {scan.header.first_index}, but the previous segment ends at {last_index}"
+                f"begins at index {scanner.header.first_index}, but the previous segment ends at {last_index}"
             )
-            raise make_corruption_error(scan.path, 0, problem)
+            raise make_corruption_error(scanner.path, 0, problem)
 
     def replay_record(self, path: Path, record: WalRecord) -> None:
         """Replay an intact record. Raises ``FatalNodeError`` if it contradicts earlier records."""
@@ -349,7 +349,7 @@ class WalRecoveryState:
 
 
 def scan_segments(files: FileSystem, directory: Path, owner: FileOwner | None) -> Iterator[SegmentScanner]:
-    """Yield a scan for each segment. The caller must exhaust each scan before requesting the next.
+    """Yield a scanner for each segment. The caller must read all its batches before requesting the next.
 
     All segments must have the cluster and node ids in ``owner`` or, if that is None, those of the first
     segment.
@@ -367,9 +367,9 @@ def scan_segments(files: FileSystem, directory: Path, owner: FileOwner | None) -
                 f"ends at {expected_batch_number - 1}"
             )
             raise make_corruption_error(path, 0, problem)
-        scan = SegmentScanner(path, data, header, is_last=path == paths[-1])
-        yield scan
-        expected_batch_number = scan.next_batch_number
+        scanner = SegmentScanner(path, data, header, is_last=path == paths[-1])
+        yield scanner
+        expected_batch_number = scanner.next_batch_number
 
 
 def recover_wal(files: FileSystem, directory: Path, owner: FileOwner) -> WalRecoveryState:
@@ -384,8 +384,8 @@ def recover_wal(files: FileSystem, directory: Path, owner: FileOwner) -> WalReco
     gc.disable()
     try:
         with translate_disk_errors(directory, "reading the log"):
-            for scan in scan_segments(files, directory, owner):
-                recovery.replay_segment(scan)
+            for scanner in scan_segments(files, directory, owner):
+                recovery.replay_segment(scanner)
     finally:
         if gc_was_enabled:
             gc.enable()

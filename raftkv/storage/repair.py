@@ -156,7 +156,7 @@ def _find_old_log_upper_bounds(
             # The last entry is unknown, so assume the highest possible index in this term.
             log_end = max(log_end, LogEnd(term, Index(MAX_NUMBER)))
         return _OldLogUpperBounds(term, log_end)
-    # The log's final term is unknown, so fall back on the manifest's upper bounds.
+    # The node's last term is unknown, so fall back on the manifest's upper bounds.
     if manifest is None:
         raise UnrepairableLogError(
             "no intact record after the corruption shows in which terms this node has voted"

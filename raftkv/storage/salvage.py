@@ -51,7 +51,7 @@ class UnrepairableLogError(Exception):
 
 @dataclass(slots=True)
 class LogFragment:
-    """The state recovered from a run of intact records. Fields that they don't determine are None."""
+    """The state recovered from a run of intact records. None means that a field's value is unknown."""
 
     # How many times the node had started.
     incarnation: int | None = None
@@ -72,14 +72,14 @@ class LogFragment:
         return self.entries[-1] if self.entries else self.boundary
 
     def entries_after_snapshot(self, snapshot: SnapshotMeta) -> Sequence[Entry]:
-        """Return the entries after ``snapshot``, or none unless they are known to continue it."""
+        """Return the entries that are known to continue ``snapshot``."""
         if not self.entries:
             return ()
         first = self.entries[0]
         if first.index == snapshot.index + 1:
             continues_snapshot = (
                 snapshot in (self.boundary, NO_SNAPSHOT)
-                # Entries of the same term come from the same leader's log.
+                # Entries of the same term come from the same leader's log, so one follows the other.
                 or first.term == snapshot.term
             )
             return self.entries[:] if continues_snapshot else ()
@@ -160,57 +160,57 @@ def _salvage_all_segments(files: FileSystem, directory: Path, owner: FileOwner) 
             continue
         check_owner(path, header.owner, owner)
         if number != expected_segment_number or header.first_batch_number != expected_batch_number:
-            # The new fragment's starting position is known only if it is the very beginning of the log.
+            # Unless the segment begins at index 1, its POSITION record will set the fragment's boundary.
             fragments.append(LogFragment(boundary=NO_SNAPSHOT if header.first_index == 1 else None))
         _, last_name = segments[-1]
-        scan = SegmentScanner(path, data, header, is_last=name == last_name)
-        _salvage_segment(scan, fragments)
-        fragments[-1].last_scan = scan
+        scanner = SegmentScanner(path, data, header, is_last=name == last_name)
+        _salvage_segment(scanner, fragments)
+        fragments[-1].last_scan = scanner
         expected_segment_number = number + 1
-        expected_batch_number = scan.next_batch_number
+        expected_batch_number = scanner.next_batch_number
     return fragments
 
 
-def _salvage_segment(scan: SegmentScanner, fragments: list[LogFragment]) -> None:
+def _salvage_segment(scanner: SegmentScanner, fragments: list[LogFragment]) -> None:
     """Replay a segment's intact records into the last fragment, and add a fragment at each corruption."""
     while True:
         try:
-            for batch in scan.read_batches():
+            for batch in scanner.read_batches():
                 for record in batch.records:
                     fragments[-1].replay_record(record)
             return
         except CorruptionError:
             fragments.append(LogFragment())
-        if not _try_resume_after_corruption(scan, fragments[-1]):
+        if not _try_resume_after_corruption(scanner, fragments[-1]):
             return
 
 
-def _try_resume_after_corruption(scan: SegmentScanner, fragment: LogFragment) -> bool:
-    """Advance ``scan`` past the next COMMIT record, replaying the intact end of its batch into ``fragment``.
+def _try_resume_after_corruption(scanner: SegmentScanner, fragment: LogFragment) -> bool:
+    """Advance past the next COMMIT record, replaying the intact end of its batch into ``fragment``.
 
     Return False if no usable COMMIT record follows, in which case the rest of the segment is lost.
     """
-    for commit_record, commit in find_commit_records(scan.data, scan.valid_bytes, scan.header.salt):
-        if commit.batch_number >= scan.next_batch_number:
-            for record in _records_after_corruption(scan, commit_record.offset):
+    for commit_record, commit in find_commit_records(scanner.data, scanner.valid_bytes, scanner.header.salt):
+        if commit.batch_number >= scanner.next_batch_number:
+            for record in _records_after_corruption(scanner, commit_record.offset):
                 fragment.replay_record(record)
-            scan.valid_bytes = commit_record.end
-            scan.next_batch_number = commit.batch_number + 1
+            scanner.valid_bytes = commit_record.end
+            scanner.next_batch_number = commit.batch_number + 1
             return True
     return False
 
 
-def _records_after_corruption(scan: SegmentScanner, commit_offset: int) -> Sequence[WalRecord]:
+def _records_after_corruption(scanner: SegmentScanner, commit_offset: int) -> Sequence[WalRecord]:
     """Return the records between a batch's last corrupt record and its COMMIT record at ``commit_offset``.
 
     The result is empty if the record boundaries up to that offset can't be established.
     """
     records: list[WalRecord] = []
     is_past_corruption = False
-    offset = scan.valid_bytes
+    offset = scanner.valid_bytes
     while offset < commit_offset:
         try:
-            record = read_record(scan.data, offset, scan.header.salt)
+            record = read_record(scanner.data, offset, scanner.header.salt)
         except BadRecordError as error:
             # A record can be skipped only if its header, which holds its length, is intact.
             if error.defect is not RecordDefect.PAYLOAD_CORRUPT:

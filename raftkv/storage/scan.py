@@ -69,7 +69,7 @@ class RecordBatch(NamedTuple):
 
 
 class SegmentScanner:
-    """A single pass over a segment. ``read_batches`` advances it, and records where and why it stopped."""
+    """Reads a segment in a single pass. ``read_batches`` advances it, and records where and why it stops."""
 
     def __init__(self, path: Path, data: bytes, header: SegmentHeader, *, is_last: bool) -> None:
         self.path = path

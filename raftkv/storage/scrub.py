@@ -110,8 +110,8 @@ def _check_manifest(files: FileSystem, directory: Path) -> Iterator[int]:
 def _check_sealed_segment(files: FileSystem, path: Path, next_path: Path) -> Iterator[int]:
     """Verify a sealed segment, and check that no batch is missing between it and the next segment."""
     data = files.read(path)
-    scan = SegmentScanner(path, data, decode_segment_header(data, path), is_last=False)
-    yield from _scan_incrementally(scan)
+    scanner = SegmentScanner(path, data, decode_segment_header(data, path), is_last=False)
+    yield from _scan_incrementally(scanner)
     try:
         file = files.open(next_path)
         try:
@@ -123,8 +123,10 @@ def _check_sealed_segment(files: FileSystem, path: Path, next_path: Path) -> Ite
     except (OSError, FatalNodeError):
         # This error will be reported when the next segment is checked.
         return
-    if next_batch_number != scan.next_batch_number:
-        raise make_corruption_error(path, scan.valid_bytes, f"batch {scan.next_batch_number} is missing")
+    if next_batch_number != scanner.next_batch_number:
+        raise make_corruption_error(
+            path, scanner.valid_bytes, f"batch {scanner.next_batch_number} is missing"
+        )
 
 
 def _check_active_segment(files: FileSystem, path: Path, durable_bytes: int) -> Iterator[int]:
@@ -138,20 +140,22 @@ def _check_active_segment(files: FileSystem, path: Path, durable_bytes: int) -> 
         data = file.read(durable_bytes)
     # All of this data was synced, so no defect may be excused as an interrupted (torn) write. With
     # ``is_last=False``, the scan reports every defect as corruption.
-    scan = SegmentScanner(path, data, decode_segment_header(data, path), is_last=False)
-    yield from _scan_incrementally(scan)
-    if scan.valid_bytes != durable_bytes:
-        raise make_corruption_error(path, scan.valid_bytes, f"batch {scan.next_batch_number} is missing")
+    scanner = SegmentScanner(path, data, decode_segment_header(data, path), is_last=False)
+    yield from _scan_incrementally(scanner)
+    if scanner.valid_bytes != durable_bytes:
+        raise make_corruption_error(
+            path, scanner.valid_bytes, f"batch {scanner.next_batch_number} is missing"
+        )
 
 
-def _scan_incrementally(scan: SegmentScanner) -> Iterator[int]:
-    """Run ``scan`` to its end, yielding the number of bytes checked in each step."""
+def _scan_incrementally(scanner: SegmentScanner) -> Iterator[int]:
+    """Scan to the end of the segment, yielding the number of bytes checked in each step."""
     checked_bytes = 0
-    for batch in scan.read_batches():
+    for batch in scanner.read_batches():
         if batch.commit_record.end - checked_bytes >= STEP_BYTES:
             yield batch.commit_record.end - checked_bytes
             checked_bytes = batch.commit_record.end
-    yield scan.valid_bytes - checked_bytes
+    yield scanner.valid_bytes - checked_bytes
 
 
 def _check_snapshot(snapshots: SnapshotStore, path: Path) -> Iterator[int]:

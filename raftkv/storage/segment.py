@@ -37,7 +37,7 @@ EXIT_DISK = 74  # the disk has failed
 EXIT_CONFIG = 78  # wrong configuration, e.g. files of another node, cluster or release
 
 _MAGIC = b"raftkvWL"
-# The format version of segments and snapshots.
+# The format version of segments, snapshots and the manifest.
 FORMAT_VERSION = 3
 # Layout: magic, version, cluster id, segment number, first index, first batch, salt, node id length, node id.
 _HEADER_LAYOUT = struct.Struct("<8sI8sQQQIB64s")
@@ -182,8 +182,7 @@ def require_consecutive_segments(directory: Path, names: Sequence[str]) -> list[
     Raises ``FatalNodeError`` if a segment number is missing or duplicated.
     """
     segments = parse_segment_names(names)
-    # The oldest segments may have been removed. ``startup.choose_snapshot`` checks that a snapshot covers
-    # them.
+    # The oldest segments may have been removed. ``startup.py`` checks that a snapshot covers them.
     first_number = min((number for number, _ in segments), default=1)
     for expected, (number, name) in enumerate(segments, start=first_number):
         if number != expected:
@@ -215,7 +214,7 @@ class CorruptionError(FatalNodeError):
 
     def __init__(self, path: Path, offset: int, problem: str) -> None:
         self.path = path
-        # The offset of the bad record, or 0 for the header.
+        # The file offset of the problem, or 0 if it concerns the whole header or file.
         self.offset = offset
         self.problem = problem
         self.finding = self._describe_problem()

@@ -69,8 +69,7 @@ def discard_staged_data(directory: Path) -> None:
     staging_dir = directory / STAGING_NAME
     with translate_disk_errors(staging_dir, "removing the directory"):
         if staging_dir.is_dir():
-            # Remove the identity file first, so that leftovers from a crash aren't mistaken for complete
-            # data.
+            # Remove the identity file first, so that leftovers from a crash don't look like complete data.
             (staging_dir / IDENTITY_NAME).unlink(missing_ok=True)
             shutil.rmtree(staging_dir)
 

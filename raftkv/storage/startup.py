@@ -75,11 +75,11 @@ def open_storage(
     """Recover the state in ``directory``, and open the WAL for appending.
 
     The directory must exist, and the caller must hold its lock. On return, the recovered state and the new
-    incarnation number (the count of the node's starts) are durable. With ``repeats_hard_state``, every WAL
-    batch ends with a copy of the term and vote, for use by a later repair.
+    incarnation number (the count of the node's starts) are durable. With ``repeats_hard_state``, WAL batches
+    include a copy of the term and vote, for use by a later repair.
 
-    Raises ``FatalNodeError`` with exit code 65 for corruption, 73 or 74 if the disk fails, or 78 if the
-    directory belongs to another node.
+    Raises ``FatalNodeError`` with exit code 65 for corruption, 73 or 74 if the disk fails, or 78 for another
+    node's files or an unsupported format.
     """
     owner = FileOwner(cluster_id, node_id)
     recovery, manifest_problem = recover_log_and_check_truncation(files, directory, owner)
@@ -169,7 +169,7 @@ def choose_snapshot(snapshots: SnapshotStore, recovery: WalRecoveryState) -> Sna
 
 def _log_continues_snapshot(recovery: WalRecoveryState, snapshot: SnapshotMeta) -> bool:
     log = recovery.log
-    # Nonzero only if the log was restarted after installing a snapshot.
+    # Nonzero only if a BOUNDARY record made the log begin after a snapshot.
     installed_snapshot_index = log.term_tracker.finalized_index
     if snapshot.index <= installed_snapshot_index:
         # Only the installed snapshot itself matches, because ``term_at`` is None for earlier indexes.
@@ -198,9 +198,10 @@ def _make_log_gap_error(
 
 
 def _align_log_with_snapshot(wal: Wal, recovery: WalRecoveryState, snapshot: SnapshotMeta) -> None:
-    """Make the log contain or begin after the snapshot's last entry, and have at least the snapshot's term.
+    """Make the log contain the snapshot's last entry, or begin right after it.
 
-    Any change is written to ``wal`` and also applied to ``recovery``.
+    The current term is raised to the snapshot's term if it is lower. Any change is written to ``wal`` and
+    also applied to ``recovery``.
     """
     log = recovery.log
     new_hard_state = None

@@ -30,10 +30,10 @@ Lost or corrupt data:
 - A separate file, the manifest, lets startup detect that the log was truncated (``manifest.py``). That check
   requires an open log to end in zeros, so the active segment is created at its full size, and a batch that
   doesn't fit goes to a new segment.
-- With ``repeats_hard_state``, every batch ends with a copy of the term and vote, so that a repair can read
-  them from any intact batch after the corruption (``repair.py``).
-- Appends to a deleted or replaced file succeed, but the data is lost. Only ``check_files_not_replaced``
-  detects this.
+- With ``repeats_hard_state``, every appended batch ends with a copy of the term and vote, so that a repair
+  can read them from any intact batch after the corruption (``repair.py``).
+- Appends to a deleted or replaced file succeed, but the data is lost. ``check_files_not_replaced`` detects
+  this.
 
 The module uses no threads or clocks. The server calls it from ``disk.WalWriterThread``, and the simulator
 calls it directly.
@@ -129,7 +129,7 @@ class Wal:
         self.incarnation = recovery.incarnation + 1
         # The latest term and vote.
         self._hard_state = recovery.log.hard_state
-        # The log's last entry (``tail``) and the term of every entry, for validating new writes.
+        # Tracks the log's last entry and the entries' terms, for validating new writes.
         self._term_tracker = recovery.log.term_tracker
         # The last term and index before a repair dropped entries (``repair.py``), or ``NOTHING_LOST``.
         self._log_end_before_repair = recovery.log.log_end_before_repair
@@ -459,9 +459,10 @@ class Wal:
         commit = CommitPayload(self._next_batch_number, len(records), sparse_sectors=0)
         self._next_batch_number += 1
         batch = b"".join([*parts, encode_commit_record(self._salt, commit)])
-        # Recovery takes a *sparse* (almost all zeros) disk sector for one that a crash left unwritten. If the
-        # batch itself has such sectors, which is rare, its COMMIT record must say how many (``scan.py``, rule
-        # 4). Re-encoding that record can't change the count, because its sector is never sparse.
+        # Recovery takes an all-zero sector for one that a crash left unwritten. In the rare batch with
+        # *sparse* sectors (at most one nonzero byte), the COMMIT record must therefore count them
+        # (``scan.py``, rule 4). Re-encoding that record can't change the count, because its sector is never
+        # sparse.
         if sparse_count := count_sparse_sectors(batch, offset):
             return b"".join(
                 [*parts, encode_commit_record(self._salt, commit._replace(sparse_sectors=sparse_count))]
@@ -488,7 +489,7 @@ class Wal:
         return is_out_of_space(error) and self.wait_for_space()
 
     def _write_manifest(self, *, is_open: bool = True) -> None:
-        """Write the manifest: the active segment's size, and upper bounds on the term and last entry.
+        """Write the manifest: where the written data ends, and upper bounds on the term and last entry.
 
         All appended data must already be durable. While the log is open, the upper bounds allow for future
         writes. With ``is_open=False``, they are exact.
@@ -574,11 +575,11 @@ class Wal:
             self._sealed_segments.append(self._active_segment)
         self._active_segment = SegmentInfo(self._active_path, last_position)
 
-    def _rewrite_last_segment(self, scan: SegmentScanner) -> None:
+    def _rewrite_last_segment(self, scanner: SegmentScanner) -> None:
         """Copy the last segment to a new file without its torn tail, and record the new incarnation."""
-        self._active_header = scan.header
-        self._active_path = scan.path
-        valid_data = scan.data[: scan.valid_bytes]
+        self._active_header = scanner.header
+        self._active_path = scanner.path
+        valid_data = scanner.data[: scanner.valid_bytes]
         boot_records = [
             encode_boot_record(self._salt, self.incarnation),
             *self._maybe_encode_hard_state_copy(),
@@ -589,7 +590,7 @@ class Wal:
         except FatalNodeError as error:
             if not is_out_of_space(error):
                 raise
-            self._rewrite_last_segment_in_place(valid_data, scan.torn_write_bytes, boot_batch)
+            self._rewrite_last_segment_in_place(valid_data, scanner.torn_write_bytes, boot_batch)
 
     def _rewrite_last_segment_in_place(self, valid_data: bytes, torn_bytes: int, boot_batch: bytes) -> None:
         """Rewrite the last segment in place, as a fallback when the disk has no space for a copy.

@@ -53,7 +53,7 @@ class ReplaySpec(NamedTuple):
 
 @dataclass(slots=True)
 class SimulationOptions:
-    """The ``--raftkv-*`` options of pytest. Unless None, they override the arguments of ``simulate``."""
+    """The ``--raftkv-*`` options of pytest. Unless None, each overrides its counterpart in ``simulate``."""
 
     # The number of seeds to run per test.
     seed_count: int | None = None

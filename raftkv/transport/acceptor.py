@@ -26,7 +26,7 @@ logger = get_logger(__name__)
 ProtocolFactory = Callable[[], asyncio.BaseProtocol]
 
 _BACKLOG = 1024
-# The maximum number of connections accepted per event loop iteration. Each takes about 100 microseconds.
+# The most connections that a socket accepts per event loop iteration. Each takes about 100 microseconds.
 _ACCEPT_BATCH_SIZE = 16
 _RETRY_DELAY_S = 0.1
 # How long to pause accepting when too many TLS handshakes are in progress.

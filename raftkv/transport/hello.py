@@ -57,7 +57,7 @@ class CloseCode(IntEnum):
 class KnownPeerState:
     """What this node knows about the sender of a hello."""
 
-    # The sender's latest incarnation in the log, or None if it has never started as a member.
+    # The sender's latest incarnation in the log, if any.
     registered_incarnation: Incarnation | None = None
     # The sender's incarnation that most recently connected to this process.
     last_connected_incarnation: Incarnation | None = None
@@ -187,8 +187,8 @@ def _find_incarnation_rejection(
     highest_number_now = known_now.highest_incarnation_number(hello.directory_id)
     restarted_during_handshake = highest_number_before <= hello.incarnation_number < highest_number_now
     if restarted_during_handshake:
-        # The sending process has probably exited. Use a code that permits a retry: if it is still running,
-        # its next hello reaches the check below.
+        # The sending process has probably exited, so don't report a data directory conflict yet. If it is
+        # still running, its next hello reaches the check below.
         return CloseReason(CloseCode.STOPPING, f"this hello is outdated: {sender} has restarted since")
     if reason := _find_data_dir_conflict(hello, known_now, known_before):
         return CloseReason(

@@ -33,13 +33,14 @@ class ObservedPut:
 
 @dataclass(slots=True)
 class MissingRevisions:
-    """The missing revisions of a history, and the writes of unknown outcome that may have produced them.
+    """The revisions that no completed write reported, and the writes that may have produced them.
 
     Attributes:
         observed_puts: The missing revisions whose key some response reveals.
         unobserved_revisions: All other missing revisions, in ascending order.
         call_deadlines_s: For each of those, the time by which its write must have been called. Ascending.
-        first_write_called_at_s: Per key, the earliest call of such a write, excluding ``observed_puts``.
+        first_write_called_at_s: Per key, the earliest call of a write with an unknown outcome that wasn't
+            matched to one of ``observed_puts``.
         first_delete_called_at_s: The same, but only for deletes.
     """
 
@@ -52,7 +53,10 @@ class MissingRevisions:
     def may_contain_write(
         self, key: bytes, after_revision: int, last_revision: int, *, only_deletes: bool = False
     ) -> bool:
-        """Return whether a write of ``key`` may hide in the revisions ``(after_revision, last_revision]``."""
+        """Return whether an unobserved write may have changed ``key`` in a range of revisions.
+
+        The range excludes ``after_revision``, and includes ``last_revision``.
+        """
         first_call_times_s = self.first_delete_called_at_s if only_deletes else self.first_write_called_at_s
         first_called_at_s = first_call_times_s.get(key)
         # Checking the last unobserved revision in the range is enough, because it has the latest deadline.
@@ -88,15 +92,15 @@ def match_missing_revisions(
         return first_response_times_s[bisect_left(revisions, revision)]
 
     # Step 1: assign a write to each missing revision whose key is known.
-    gaps = MissingRevisions(
+    missing = MissingRevisions(
         _collect_observed_puts(writes_by_revision, completed, external_revisions, find_call_deadline_s)
     )
-    unmatched = _match_observed_puts(gaps.observed_puts, unknown_writes)
+    unmatched = _match_observed_puts(missing.observed_puts, unknown_writes)
 
     # Step 2: check that enough writes are left for the other missing revisions.
     max_revision = revisions[-1] if revisions else 0
     external_count = sum(1 for revision in external_revisions if 1 <= revision <= max_revision)
-    unobserved_count = max_revision - len(writes_by_revision) - len(gaps.observed_puts) - external_count
+    unobserved_count = max_revision - len(writes_by_revision) - len(missing.observed_puts) - external_count
     if unobserved_count > len(unmatched):
         raise LinearizabilityViolation(
             f"there were responses with revisions up to {max_revision}, "
@@ -105,16 +109,16 @@ def match_missing_revisions(
             *completed[-1:],
         )
     if unobserved_count:
-        explained = {*writes_by_revision, *gaps.observed_puts, *external_revisions}
-        gaps.unobserved_revisions = [
+        explained = {*writes_by_revision, *missing.observed_puts, *external_revisions}
+        missing.unobserved_revisions = [
             revision for revision in range(1, max_revision + 1) if revision not in explained
         ]
-    gaps.call_deadlines_s = [find_call_deadline_s(revision) for revision in gaps.unobserved_revisions]
+    missing.call_deadlines_s = [find_call_deadline_s(revision) for revision in missing.unobserved_revisions]
     # Step 3: check that those writes were called in time. Each missing revision needs its own write, so pair
     # the earliest calls with the earliest deadlines.
     call_times_s = sorted(op.call for op in unmatched)
     for revision, deadline_s, called_at_s in zip(
-        gaps.unobserved_revisions, gaps.call_deadlines_s, call_times_s, strict=False
+        missing.unobserved_revisions, missing.call_deadlines_s, call_times_s, strict=False
     ):
         if called_at_s > deadline_s:
             witness = completed[bisect_left(revisions, revision)]
@@ -123,10 +127,10 @@ def match_missing_revisions(
     # Step 4: record which keys those writes may have changed, and from when on.
     for operation in sorted(unmatched, key=lambda op: op.call):
         if (key := operation.key) is not None:
-            gaps.first_write_called_at_s.setdefault(key, operation.call)
+            missing.first_write_called_at_s.setdefault(key, operation.call)
             if isinstance(operation.action, Delete):
-                gaps.first_delete_called_at_s.setdefault(key, operation.call)
-    return gaps
+                missing.first_delete_called_at_s.setdefault(key, operation.call)
+    return missing
 
 
 def _collect_observed_puts(

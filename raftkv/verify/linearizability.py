@@ -86,14 +86,16 @@ def check(
     model = model or KeyValue()
     operations = [operation for operation in history if _affects_linearizability(operation)]
     operations_by_key = _partition_by_key(operations)
-    # Check the keys with the fewest operations first, because they are the quickest.
+    # Check the keys with the fewest operations first, because they tend to be the quickest.
     for key in sorted(operations_by_key, key=lambda key: len(operations_by_key[key])):
         key_operations = operations_by_key[key]
-        resolved = _mark_observed_puts_completed([op.single_key for op in key_operations])
-        verdict = _check_key(key, _LinearizationSearch(resolved, model, deadline_s, cache_bytes))
+        derived_operations = _mark_observed_puts_completed([op.single_key for op in key_operations])
+        verdict = _check_key(key, _LinearizationSearch(derived_operations, model, deadline_s, cache_bytes))
         if verdict.result is not CheckResult.LINEARIZABLE:
-            # Report the original operations, not the per-key reads and resolved puts derived from them.
-            originals = {derived: op.original for derived, op in zip(resolved, key_operations, strict=True)}
+            # Report the recorded operations, not the per-key reads and completed puts derived from them.
+            originals = {
+                derived: op.original for derived, op in zip(derived_operations, key_operations, strict=True)
+            }
             culprits = tuple(originals[op] for op in verdict.culprits)
             order = tuple(originals[op] for op in verdict.order)
             return replace(verdict, culprits=culprits, order=order)
@@ -131,7 +133,7 @@ def _mark_observed_puts_completed(operations: list[Operation]) -> list[Operation
     the key has that value, and the read isn't stale.
     """
     first_reads = _find_first_reads_of_unique_values(operations)
-    resolved = []
+    updated_operations = []
     for op in operations:
         if (
             op.outcome is RecordedOutcome.UNKNOWN
@@ -143,8 +145,8 @@ def _mark_observed_puts_completed(operations: list[Operation]) -> list[Operation
             if end >= op.call:
                 result = WriteResult(item.mod_revision, item.version)
                 op = replace(op, outcome=RecordedOutcome.OK, end=end, result=result)  # noqa: PLW2901
-        resolved.append(op)
-    return resolved
+        updated_operations.append(op)
+    return updated_operations
 
 
 def _find_first_reads_of_unique_values(operations: list[Operation]) -> dict[bytes, tuple[float, Item]]:
@@ -165,7 +167,10 @@ def _find_first_reads_of_unique_values(operations: list[Operation]) -> dict[byte
 
 
 def _affects_linearizability(operation: Operation) -> bool:
-    """Return False for failed operations, stale reads and unanswered reads, which constrain no order."""
+    """Return whether ``operation`` is relevant to the search.
+
+    Failed operations had no effect, unanswered reads show nothing, and stale reads may show any past state.
+    """
     if operation.outcome is RecordedOutcome.OK:
         return not operation.is_stale_read
     return operation.outcome is RecordedOutcome.UNKNOWN and not operation.is_read_only
@@ -200,7 +205,7 @@ class _LinearizedSet(NamedTuple):
     completed_bits: int
     # Bit i is set if the i-th unknown write is linearized.
     unknown_bits: int
-    # How many of the operations that have a revision are linearized, and thus the rank of the next one.
+    # The index in ``_revision_order`` of the first operation that isn't linearized.
     next_revision_rank: int
 
 
@@ -221,7 +226,8 @@ class _LinearizationSearch:
     """The backtracking search for a linearization of the operations on one key.
 
     Operations are identified by their index in ``completed + unknown_writes``. The search succeeds when all
-    completed operations are linearized; unknown writes are optional.
+    completed operations are linearized. Unknown writes are optional, and may take effect at any time after
+    their call.
 
     After a failure, ``longest_order`` is the longest valid order that was found, and ``stuck_operations`` are
     the operations that couldn't extend it.
@@ -246,14 +252,16 @@ class _LinearizationSearch:
         # i if even that call is too late.
         self._earliest_call_times = list(accumulate((op.call for op in reversed(self.completed)), min))
         self._earliest_call_times.reverse()
-        # Operations whose responses report a revision must be linearized in that order. Others have no rank.
+        # If the model orders by revision, operations that report one must be linearized in that order. An
+        # operation's *rank* is its index in ``_revision_order``, or None if it isn't in that list.
         indexes_by_revision = self._sort_indexes_by_revision() if model.orders_by_revision else []
         self._revision_order = [self.completed[index] for index in indexes_by_revision]
         self._revision_ranks: list[int | None] = [None] * len(self.completed)
         for rank, index in enumerate(indexes_by_revision):
             self._revision_ranks[index] = rank
         self._earlier_equivalent_write_bits = self._find_earlier_equivalent_write_bits()
-        # A circular doubly linked list of the completed operations that aren't linearized yet.
+        # A circular doubly linked list of the completed operations that aren't linearized yet, in order of
+        # return. The sentinel is both its head and its end.
         self._sentinel = len(self.completed)
         self._next: list[int] = []
         self._previous: list[int] = []
@@ -282,8 +290,8 @@ class _LinearizationSearch:
         observed_values |= {
             op.action.expected for op in (*self.completed, *self.unknown_writes) if isinstance(op.action, Cas)
         }
-        last_mask_by_effect: dict[tuple[Action, bool], int] = {}
-        previous_masks = []
+        last_bit_by_effect: dict[tuple[Action, bool], int] = {}
+        earlier_write_bits = []
         for index, operation in enumerate(self.unknown_writes):
             action = operation.action
             has_unobserved_value = False
@@ -291,9 +299,9 @@ class _LinearizationSearch:
                 has_unobserved_value = True
                 action = replace(action, value=b"")
             effect = (action, has_unobserved_value)
-            previous_masks.append(last_mask_by_effect.get(effect, 0))
-            last_mask_by_effect[effect] = 1 << index
-        return previous_masks
+            earlier_write_bits.append(last_bit_by_effect.get(effect, 0))
+            last_bit_by_effect[effect] = 1 << index
+        return earlier_write_bits
 
     def _reset_linked_list(self) -> None:
         self._next = [*range(1, self._sentinel + 1), 0]
@@ -311,9 +319,10 @@ class _LinearizationSearch:
     def try_greedy_search(self) -> bool:
         """Try to linearize a register without backtracking, and return whether that succeeded.
 
-        Among the puts that can come next, choose one whose reads can all follow it immediately. If all values
-        are distinct, this finds an order (Gibbons and Korach, "Testing shared memories", section 4). False
-        doesn't prove that no order exists, and is always the result for other models.
+        Among the puts that can come next, choose one whose reads can all follow it immediately. For reads and
+        completed puts of distinct values, this finds an order if there is one (Gibbons and Korach, "Testing
+        shared memories", section 4). In general, False doesn't prove that no order exists. It is always the
+        result for other models.
         """
         if not isinstance(self._model, Register):
             return False
@@ -356,6 +365,7 @@ class _LinearizationSearch:
         completed_count = remaining_count = len(self.completed)
         self._reset_linked_list()
         state: Hashable = self._model.initial
+        # Lowe's cache: each combination of linearized operations and resulting state is explored only once.
         visited: set[tuple[_LinearizedSet, Hashable]] = set()
         stack: list[_SearchFrame] = []
         linearized = _NOTHING_LINEARIZED
@@ -426,9 +436,9 @@ class _LinearizationSearch:
         for index in self._iter_eligible_indexes():
             if self._revision_ranks[index] in (None, next_rank):
                 next_state = step(state, self.completed[index])
-                # An operation that writes nothing gains nothing from being postponed, so it is the only
-                # candidate. That doesn't apply to a put of the current value, which would change the state if
-                # it came after a delete.
+                # An operation that writes nothing and leaves the state as it is gains nothing from being
+                # postponed, so it is the only candidate. That doesn't apply to a put of the current value,
+                # which would change the state if it came after a delete.
                 if next_state == state and not self.completed[index].has_changed_store:
                     yield index, next_state
                     return

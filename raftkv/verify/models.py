@@ -4,9 +4,9 @@ A model's ``step`` returns the state after an operation, or None if the operatio
 the given state. The ``_apply_*`` helpers follow the same convention.
 
 An *unknown write* is a write whose client never learned whether it was applied, so its result is None. If
-such a write would have no effect, ``step`` also returns None, because the search already covers the case that
-it never happened. Within a result, a value, version or revision of None wasn't observed, and matches
-anything.
+such a write would fail its condition or delete an absent key, ``step`` also returns None, because the search
+already covers the case that it never happened. Within a result, a value, version or revision of None wasn't
+observed, and matches anything.
 
 The store's *revision* counts the changes to all keys. States are hashable and never None. Models know nothing
 about times or the order of operations.
@@ -59,8 +59,8 @@ class Model(Protocol):
 class Register:
     """A model of a single value with put, get, delete and compare-and-set.
 
-    The state is ``(value,)``, or ``()`` if the key is absent. Revisions are ignored, so conditions on them
-    raise ValueError.
+    The state is ``(value,)``, or ``()`` if the key is absent. Revisions are ignored, so a put or delete with
+    a ``Condition`` raises ValueError.
     """
 
     orders_by_revision = False
@@ -248,6 +248,7 @@ def _apply_failed_condition(
     refined = _refine_mod_revision(state, result.mod_revision, result.revision)
     if refined is None:
         return None
+    # If the key's exact revision is unknown, a condition on it may have failed, so the result is accepted.
     if _can_evaluate_condition(refined, condition) and condition.holds(refined.mod_revision):
         return None
     return refined

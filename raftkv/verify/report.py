@@ -42,7 +42,7 @@ def render_text(history: Iterable[Operation], verdict: Verdict) -> str:
     """Return the report as newline-terminated text.
 
     It contains the reason, one line per operation with a bar for its time interval, and the end of the
-    longest valid order. ``!`` marks a culprit, and ``~`` a missing response.
+    longest valid order. ``!`` marks a culprit, and ``~`` an unknown outcome.
     """
     operations = select_relevant_operations(history, verdict)
     layout = _TimelineLayout(operations)

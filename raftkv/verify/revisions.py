@@ -1,10 +1,12 @@
-"""A fast linearizability check of a recorded history, based on revisions.
+"""A linearizability check of a recorded history, based on revisions. It typically takes O(n log n) time.
 
-Every response carries the revision at which its operation took effect, so the order of operations is already
+A response carries the revision at which its operation took effect, so the order of operations is already
 known and only needs to be validated:
 
-1. Writes have unique revisions, starting at 1. Gaps must belong to writes with an unknown outcome.
-2. The revisions respect real-time order.
+1. Writes have unique revisions, starting at 1. A missing revision must belong to a write whose outcome or
+   revision is unknown, or to a write outside the history.
+2. The revisions respect real-time order: an operation's revision is at least the highest one returned before
+   its call, and a write's is greater. Stale reads are exempt.
 3. Every response, even that of a stale read, matches a replay of all writes up to its revision.
 
 A legal history is never rejected, but an illegal one may pass, because this check accepts anything that a
@@ -46,11 +48,11 @@ def check(history: Iterable[Operation], others: Collection[int] = frozenset()) -
     """
     operations = list(history)
     completed = [op for op in operations if op.outcome is RecordedOutcome.OK and op.revision is not None]
-    indeterminate_writes = [
+    unknown_writes = [
         op for op in operations if op.outcome is RecordedOutcome.UNKNOWN and not op.is_read_only
     ]
-    # A successful write whose revision wasn't recorded can't be placed in the order either.
-    indeterminate_writes += [
+    # A successful write whose revision wasn't recorded is treated like one with an unknown outcome.
+    unknown_writes += [
         op
         for op in operations
         if op.outcome is RecordedOutcome.OK and op.revision is None and op.has_changed_store
@@ -62,8 +64,8 @@ def check(history: Iterable[Operation], others: Collection[int] = frozenset()) -
             revision = next(iter(conflicting_revisions))
             reason = f"a write has revision {revision}, which is another client's"
             raise LinearizabilityViolation(reason, writes_by_revision[revision])
-        gaps = match_missing_revisions(writes_by_revision, completed, indeterminate_writes, others)
-        _replay_and_check_responses(writes_by_revision, completed, gaps)
+        missing = match_missing_revisions(writes_by_revision, completed, unknown_writes, others)
+        _replay_and_check_responses(writes_by_revision, completed, missing)
     except LinearizabilityViolation as violation:
         return violation.verdict
     return LINEARIZABLE
@@ -80,12 +82,12 @@ def _get_key(operation: Operation) -> bytes:
 
 
 def _replay_and_check_responses(
-    writes_by_revision: dict[int, Operation], completed: list[Operation], gaps: MissingRevisions
+    writes_by_revision: dict[int, Operation], completed: list[Operation], missing: MissingRevisions
 ) -> None:
     """Replay the writes, and check every other operation after the last write that it sees."""
-    replayer = _HistoryReplayer(gaps)
+    replayer = _HistoryReplayer(missing)
     non_mutating = deque(sorted((op for op in completed if not op.has_changed_store), key=_get_revision))
-    for revision in sorted({*writes_by_revision, *gaps.observed_puts}):
+    for revision in sorted({*writes_by_revision, *missing.observed_puts}):
         while non_mutating and _get_revision(non_mutating[0]) < revision:
             replayer.check_non_mutating_operation(non_mutating.popleft())
         if revision in writes_by_revision:
@@ -240,8 +242,8 @@ class _HistoryReplayer:
     ) -> None:
         """Check that ``key`` can be ``item`` (None: absent) at ``revision``, and record the observation."""
         state = self._get_key_state(key)
-        # A gap in the revisions can explain this response only if it shows no mod revision, because every put
-        # with a known revision has already been replayed.
+        # If the response shows a ``mod_revision``, the put with that revision has already been replayed.
+        # Otherwise, a write at an unobserved revision may explain the response.
         lacks_mod_revision = item is None or item.mod_revision is None
         if lacks_mod_revision and self._may_have_changed(key, revision, only_deletes=item is None):
             self._set_key_state(key, item, revision, operation)

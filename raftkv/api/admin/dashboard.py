@@ -109,8 +109,8 @@ async def get_overview(request: Request) -> Response:
         deadline = asyncio.get_running_loop().time() + _GROUPS_TIMEOUT_S
         overview["silent_groups"] = await database.sharding.find_unresponsive_groups(deadline)
     if not request[_ALL_EVENTS]:
-        # Routine polls would flood the audit log. Only requests with ``all_events`` are audited: the
-        # dashboard sets it on its first poll of each node, and after a gap in that node's responses.
+        # Routine polls would flood the audit log. The dashboard sets ``all_events`` on its first poll of each
+        # node, and after a gap in that node's responses, so those polls are still audited.
         request.exchange.audit_record.skip_audit_log = True
     return Response(
         headers={"Content-Type": "application/json", "Cache-Control": "no-store"},

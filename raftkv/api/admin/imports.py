@@ -72,8 +72,7 @@ def _check_key_sizes(part: ImportChanges, max_key_bytes: int) -> None:
     Once imported, such a key could be neither written nor used as a pagination cursor (decision 71).
     """
     for _revision, key, _row in part.changes:
-        # Keys are in their stored form. Those below ``FIRST_CLIENT_KEY`` are internal, and exempt from the
-        # limit.
+        # Keys are in their stored form. Internal keys, below ``FIRST_CLIENT_KEY``, have no size limit.
         if key >= FIRST_CLIENT_KEY and (size_bytes := len(to_client_key(key))) > max_key_bytes:
             raise TooLarge(
                 f"etcd has a key that is {format_size_over_limit(size_bytes, max_key_bytes)}. It begins with "

@@ -5,12 +5,11 @@ A request goes through these steps (decision 1 in docs/decisions):
 1. ``AdmissionController.admit`` authenticates the user and applies the user's limits. Each API only supplies
    its own ``RequestCredentials``. Permissions are checked by the database view that ``admit`` returns.
 2. ``AdmissionController.acquire_request_slot`` limits the user's concurrent requests. The slot is held until
-   ``release_request_slot``. Only etcd's API skips this step.
+   ``release_request_slot``. etcd's API skips this step.
 3. A ``RequestMemoryTracker`` counts the request's memory until ``release_all``.
 4. ``RequestMetrics`` counts and times the request, and ``AuditLog`` writes its ``AuditRecord``.
 
-An admitted request may carry nested requests, such as the messages of a stream. For these,
-``enforce_user_limits`` replaces the first step.
+For the messages of an admitted etcd stream, ``enforce_user_limits`` replaces the first step.
 
 *Accounts* are the replicated users, roles and tokens. A node's copy may be stale, so admission sometimes has
 to catch up with the log first. In a sharded store, accounts are changed in the *home cluster*, so the other
@@ -125,9 +124,9 @@ class AdmissionController:
         if not accounts.auth_required:
             return self._database
 
-        # 2. Verify the credentials. A rejection may only mean that this node's accounts are stale: a client
-        # can create a token on the leader, and use it here before this node has applied it. So after a
-        # rejection, catch up and retry once.
+        # 2. Verify the credentials. A rejection may just mean that this node's accounts are stale: a client
+        #    can create a token on the leader, and use it here before this node has applied it. If that is
+        #    possible, catch up and retry once.
         version_at_first_attempt = accounts.version
         try:
             user_database = await credentials.authenticate(deadline)

@@ -51,8 +51,9 @@ _MAX_ANONYMOUS_PATH_CHARS = 200
 class AuditRecord:
     """The details of one request, collected for the audit log and ``RequestStats``.
 
-    ``query`` is only set after its parameters have been validated, because unknown parameters could contain
-    anything. ``commands`` are the operations of a transaction or batch request.
+    ``client`` is the client's address. ``query`` is only set after its parameters have been validated,
+    because unknown parameters could contain anything. ``commands`` are the operations in the request's body,
+    such as those of a transaction or batch.
     """
 
     client: str
@@ -98,9 +99,9 @@ class AuditLog:
         _append_to_file(self._path, b"")
 
     def write(self, record: AuditRecord, status: int | None, error: RaftkvError | None = None) -> None:
-        """Log a record at most once, unless it has ``skip_audit_log``. Streams are logged when they start.
+        """Log a record, unless ``skip_audit_log`` is set. Streams are logged when they start.
 
-        ``status`` is the response's HTTP status, or None if the client disconnected.
+        ``status`` is the response's HTTP status, or None if there is no response, as after a disconnect.
         """
         if record.skip_audit_log:
             return
@@ -218,7 +219,7 @@ def _append_to_file(path: Path, data: bytes) -> bytes:
 
 
 def _wait_until_writable(fd: int, deadline_s: float) -> bool:
-    """Wait until the ``time.monotonic`` deadline, and return whether ``fd`` became writable."""
+    """Wait until ``fd`` is writable. Return False if the ``time.monotonic`` deadline passes first."""
     poll = select.poll()
     poll.register(fd, select.POLLOUT)
     remaining_s = deadline_s - time.monotonic()

@@ -5,7 +5,8 @@ Users are verified against the replicated accounts. Nodes identify themselves wi
 ``NODE_URI``, or with the root token from their configuration.
 
 In a sharded store, a request forwarded by another Raft group carries the original client's address and
-credentials (``build_identity_headers``). The forwarding node's own certificate grants it no permissions.
+credentials (``build_identity_headers``). Such a request gets no permissions from the forwarding node's own
+certificate.
 """
 
 from __future__ import annotations
@@ -39,8 +40,9 @@ AUTHORIZATION_HEADER = "Authorization"
 _MAX_NODE_TOKENS = 16
 _MAX_CACHED_CREDENTIALS = 10_000
 
-# The cache is keyed by the ``Authorization`` header. Other credentials get keys that start with a character
-# that is illegal in headers, so that a forged header can't match them.
+# The cache is keyed by the ``Authorization`` header. Certificates, and tokens that may be valid only in
+# etcd's API, get keys that start with a character that is illegal in headers, so that a forged header can't
+# match them.
 _COMMON_NAME_CACHE_PREFIX = "\0"
 _NODE_CERTIFICATE_CACHE_KEY = "\0\0"
 _ETCD_CACHE_KEY_PREFIX = "\n"
@@ -58,7 +60,7 @@ class RequestAuthenticator:
         self._user_view_cache: dict[str, AuthorizedDatabase] = {}
 
     def _get_cached_user_view(self, headers: MultiMapping[str]) -> AuthorizedDatabase | None:
-        """Return the cached database for the ``Authorization`` header, or None if it must be verified."""
+        """Return the cached view for the ``Authorization`` header, or None if it must be verified."""
         cached = self._user_view_cache.get(headers.get(AUTHORIZATION_HEADER, ""))
         if cached is None or not cached.session.is_valid or len(headers.getall(AUTHORIZATION_HEADER)) > 1:
             return None
@@ -147,7 +149,7 @@ class RequestAuthenticator:
         if CERT_NAME_HEADER in request.headers and not self.is_forwarded_by_node(request):
             raise Unauthenticated(f"only nodes may send {CERT_NAME_HEADER}, with requests that they forward")
 
-        # A false claim gains nothing: only a node can have set ``CERT_NAME_HEADER``, as checked above.
+        # Forging ``FORWARDED_HEADER`` gains nothing: only a node can have set ``CERT_NAME_HEADER``.
         claims_forwarded = FORWARDED_HEADER in request.headers
         if claims_forwarded:
             encoded_cert_name = request.headers.get(CERT_NAME_HEADER)
@@ -229,7 +231,7 @@ class RequestAuthenticator:
     async def authenticate_etcd_token(self, token: str, deadline: float) -> AuthorizedDatabase:
         """Return the user's database for a token from ``log_in_etcd_user``, or for any raftkv token.
 
-        Raises ``Unauthenticated``.
+        Raises ``Unauthenticated``, and the errors of ``AccountStore.catch_up``.
         """
         login_tokens = self.database.etcd_tokens
         is_login_token = token.startswith(ETCD_LOGIN_PREFIX)

@@ -6,8 +6,8 @@ Memory is counted in two ways:
   Small requests and responses aren't charged, because their number is limited.
 - A large read reserves memory from a ``MemoryPool`` in advance (see ``memory_reservation.py``).
 
-For example, with a budget of 256 MiB, clients' reads may reserve 128 MiB, and forwarded reads 64 MiB. That
-leaves 64 MiB for other requests, even if nobody reads the large responses.
+The two pools add up to three quarters of the budget, so that unread large responses leave memory for other
+requests.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftkv.state_machine.store.fair_share import FairShareQuota
 class ByteBudget:
     """Tracks and limits the memory used by one node's requests.
 
-    The limit is soft: requests in progress may exceed it, but new requests are then rejected.
+    The limit is soft: requests in progress may exceed it. New memory-intensive requests are then rejected.
     """
 
     __slots__ = (
@@ -45,14 +45,14 @@ class ByteBudget:
         self._bytes_by_user = FairShareQuota()
         self.used_bytes = 0
 
-        # An attribute rather than a property, for speed: every request reads it.
+        # An attribute rather than a property, because it is read on the hot path.
         self.is_exhausted = False
         # Reservations for large reads. Requests forwarded by other groups (the clusters of a sharded store)
         # have a separate pool, so that two groups can't deadlock by waiting for each other's memory.
         self.client_pool = MemoryPool(limit_bytes // 2)
         self.forwarded_pool = MemoryPool(limit_bytes // 4)
-        # Messages buffered for etcd streams whose clients have stopped reading, possibly forever. The same
-        # limit applies separately to the unread data on their connections (decision 71).
+        # Messages buffered for etcd streams whose clients have stopped reading, possibly forever. They may
+        # use a quarter of the budget, and so may the unread data on their connections (decision 71).
         self.paused_stream_bytes = 0
         self.max_paused_stream_bytes = limit_bytes // 4
 
@@ -105,7 +105,7 @@ class _MemoryWaiter(Protocol):
 
 
 class MemoryPool:
-    """Memory that requests reserve in FIFO order. A request larger than the pool waits until it is unused."""
+    """Memory that requests reserve in FIFO order. An oversized request waits until nothing is reserved."""
 
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes

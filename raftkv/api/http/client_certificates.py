@@ -26,11 +26,11 @@ def has_certificate(transport: Any) -> bool:
     return transport is not None and bool(transport.get_extra_info("peercert"))
 
 
-def is_health_probe(http: web.BaseRequest) -> bool:
+def is_health_probe(request: web.BaseRequest) -> bool:
     # HAProxy checks health with OPTIONS.
-    if http.method == "OPTIONS":
-        return http.rel_url.raw_path in ("/", "*")
-    return http.method in ("GET", "HEAD") and _HEALTH_PATH.fullmatch(http.rel_url.raw_path) is not None
+    if request.method == "OPTIONS":
+        return request.rel_url.raw_path in ("/", "*")
+    return request.method in ("GET", "HEAD") and _HEALTH_PATH.fullmatch(request.rel_url.raw_path) is not None
 
 
 def make_certificate_required_error() -> Unauthenticated:

@@ -113,7 +113,7 @@ class ConnectionRegistry:
     """Tracks the client connections on one port, and enforces their limits."""
 
     def __init__(self, limits: ApiLimits, cluster_id: str) -> None:
-        # Headers for every response, except aiohttp's own responses to invalid HTTP.
+        # Headers for HTTP/1 responses. aiohttp's own responses to invalid HTTP lack them.
         self.common_headers: Headers = {CLUSTER_HEADER: cluster_id, "Server": "raftkv"}
         self.keep_alive_s = limits.keep_alive_s
         self.accepts_websockets = limits.websocket
@@ -185,7 +185,7 @@ class ConnectionRegistry:
     def try_reregister(self, connection: ManagedConnection, transport: Any) -> bool:
         """Register a connection again after a possible eviction. Return False if no slot is free.
 
-        An evicted connection closes only after a short grace period, during which a request may still arrive.
+        An evicted HTTP/1 connection closes after a short grace period, in which a request may still arrive.
         """
         if connection not in self._transports and not self.try_ensure_capacity():
             return False
@@ -261,13 +261,13 @@ class ConnectionRegistry:
         self._disconnect_stalled(now_s)
 
     def _disconnect_stalled(self, now_s: float) -> None:
-        """Reset the connections that have stalled for too long. Watchers go first, as they can resume."""
+        """Reset the connections that have stalled for too long. Streams go first, as they can be resumed."""
 
-        def watchers_then_oldest(item: tuple[ManagedConnection, _WriteStall]) -> tuple[bool, float]:
+        def streams_then_oldest(item: tuple[ManagedConnection, _WriteStall]) -> tuple[bool, float]:
             connection, stall = item
             return not connection.has_long_running_stream, stall.since_s
 
-        stalls = sorted(self._stalls.items(), key=watchers_then_oldest)
+        stalls = sorted(self._stalls.items(), key=streams_then_oldest)
         exempt = self._select_stall_exempt_connections()
         for connection, stall in stalls:
             if connection in exempt:
@@ -295,8 +295,8 @@ class ConnectionRegistry:
     def _select_stall_exempt_connections(self) -> set[ManagedConnection]:
         """Return the stalled connections that may stay open, because their etcd clients might not resume.
 
-        Connections with the least unread data come first. For example, if paused streams may hold 64 MiB, and
-        three connections have 10, 20 and 40 MiB unread, the first two are exempt.
+        Their total unread data must fit in ``max_paused_stream_bytes``, and those with the least come first.
+        For example, with a limit of 64 MiB, and 10, 20 and 40 MiB unread, the first two are exempt.
         """
         unread_by_connection = {
             connection: stall.unread_bytes

@@ -23,8 +23,8 @@ class PageCursor(NamedTuple):
     boundary_key: bytes
     reverse: bool = False
 
-    # 0 means that each page reads the current revision. This is used if the range spans several clusters of a
-    # sharded store, which have separate revisions.
+    # 0 means that each page reads at ``points_in_time``, or else at the current revision. A range that spans
+    # several clusters of a sharded store uses 0, because they have separate revisions.
     revision: int = 0
 
     # For history queries: the times or revisions to read at. They are pinned, so that a relative time such as
@@ -32,7 +32,8 @@ class PageCursor(NamedTuple):
     points_in_time: tuple[PointInTime, ...] = ()
 
     # Only for rollbacks, which restore old values page by page. If the store is too full for the next page,
-    # the rollback first scans later keys for changes that free space. That scan continues at this key.
+    # the rollback first applies the remaining changes that free space. It continues doing so at this key, and
+    # then returns to ``boundary_key``.
     lookahead_key: bytes | None = None
 
     def encode(self) -> str:
@@ -72,9 +73,9 @@ class PageCursor(NamedTuple):
         )
 
     def clamped_boundary_key(self, start: bytes, end: bytes | None) -> bytes:
-        """Return the next page's bound, clamped to the requested range.
+        """Return ``boundary_key``, clamped so that the next page has no keys outside the requested range.
 
-        The bound can't be trusted, because a client may have forged the cursor or changed the range.
+        The key can't be trusted, because a client may have forged the cursor or changed the range.
         """
         if self.reverse:
             return self.boundary_key if end is None else min(end, self.boundary_key)

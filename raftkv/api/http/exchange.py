@@ -57,8 +57,8 @@ class HttpExchange:
         memory_budget: ByteBudget,
         audit_record: AuditRecord,
     ) -> None:
-        # Use this to identify the client, and the fields below to read the request. For a WebSocket message,
-        # this is the WebSocket's handshake.
+        # For a WebSocket message, ``aiohttp_request`` is the handshake. So use it to identify the client, but
+        # read the method, headers, path and query from the fields below.
         self.aiohttp_request = aiohttp_request
         self.method: str = aiohttp_request.method
         self.headers: MultiMapping[str] = aiohttp_request.headers

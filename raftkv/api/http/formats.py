@@ -121,7 +121,7 @@ def _try_decode_bytes_in_bulk(documents: list[Any]) -> list[Any] | None:
 
 @cache
 def _find_fields_to_convert(cls: Any) -> tuple[str, ...]:
-    """Return the fields that ``to_jsonable`` must inspect: none, unless ``cls`` is a struct with bytes."""
+    """Return the fields that ``to_jsonable`` must inspect, if ``cls`` is a struct that may contain bytes."""
     if not (issubclass(cls, Struct) and _type_may_contain_bytes(cls)):
         return ()
     hints = get_type_hints(cls)

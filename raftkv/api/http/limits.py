@@ -52,6 +52,6 @@ class ApiLimits:
     # How long a watch client may go without reading.
     max_watch_stall_ms: float = 10_000.0
 
-    # A node closes its watches, except stale ones, once it has been without a leader or behind it for this
-    # long.
+    # A node closes its watches once it has had no leader, or has lagged behind the leader, for this long.
+    # Watches with ``consistency=stale`` are exempt.
     max_watch_staleness_ms: float = 10_000.0

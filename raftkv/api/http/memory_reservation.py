@@ -14,7 +14,7 @@ to list 4 MiB of keys while the pool has only 1 MiB free:
 
 Invariants:
 
-- Up to ``MAX_UNRESERVED_BYTES`` need no reservation, so small requests never wait.
+- Up to ``MAX_UNRESERVED_BYTES`` (less over a WebSocket) need no reservation, so small requests never wait.
 - A request that holds a reservation never waits for more. Its reservation grows immediately, and later
   requests wait longer.
 - Requests forwarded by other groups (the clusters of a sharded store) use a separate pool and never call a
@@ -35,7 +35,7 @@ from raftkv.state_machine.store.fair_share import NO_USER
 MAX_UNRESERVED_BYTES = 128 << 10
 # The lower reservation threshold for responses over a WebSocket, because one socket carries many calls.
 MAX_UNRESERVED_WEBSOCKET_BYTES = 4 << 10
-# The total size of the keys and values in one page of a listing.
+# A page of a listing is full once its keys and values reach this size.
 PAGE_BYTES = 4 << 20
 # The memory overhead per key in a response.
 ITEM_OVERHEAD_BYTES = 400
@@ -142,7 +142,7 @@ class RequestMemoryTracker:
             return
         pool = self._pool
         loop = asyncio.get_running_loop()
-        # When it is this request's turn, the pool makes the reservation and resolves this future.
+        # The pool makes the reservation on this request's behalf, and then resolves this future.
         granted = loop.create_future()
         pool.waiters[self] = size_bytes, granted
         try:
@@ -161,7 +161,10 @@ class RequestMemoryTracker:
             pool.grant_waiting_reservations()
 
     def resize_reservation(self, size_bytes: int) -> None:
-        """Set the reservation to ``size_bytes`` without waiting, even if that exceeds the pool's limit."""
+        """Set the reservation to ``size_bytes``, even if that exceeds the pool's limit.
+
+        This doesn't wait, because the memory may already be in use.
+        """
         self._pool.reserved_bytes += size_bytes - self.reserved_bytes
         self.reserved_bytes = size_bytes
         self._pool.grant_waiting_reservations()

@@ -79,7 +79,8 @@ class OriginAndClusterChecker:
     def check(self, request: web.BaseRequest) -> None:
         """Reject a request with a disallowed host or origin, or one that is meant for another cluster.
 
-        Raises ``BadRequest``, ``UnknownHost``, ``CrossSite``, ``WrongCluster`` or ``NoQuorum``.
+        Raises ``BadRequest``, ``UnknownHost``, ``CrossSite``, ``WrongCluster``, ``GroupNotInStore`` or
+        ``NoQuorum``.
         """
         headers = request.headers
         host_headers = headers.getall("Host", ())
@@ -104,7 +105,7 @@ class OriginAndClusterChecker:
             self._reject_foreign_cluster_id(requested_id)
 
     def _reject_foreign_cluster_id(self, requested_id: str) -> None:
-        """Reject the id of another cluster, unless that cluster is a group of the same store."""
+        """Reject the id of another cluster, unless it is a current or replaced group of this store."""
         if self._sharding.is_current_or_replaced_group(requested_id):
             return
         # An id is certainly wrong if this cluster was restored from that cluster, or has replaced it on these
@@ -149,7 +150,7 @@ class OriginAndClusterChecker:
             raise
 
     def _require_initial_catch_up(self) -> None:
-        """Raise ``NoQuorum`` if this node hasn't caught up with a leader since it started.
+        """Raise ``NoQuorum`` if this node hasn't caught up with a leader since startup, or isn't a member.
 
         Call this before rejecting an unknown cluster: the shard table, which lists the groups, may still be
         in log entries that aren't applied yet.

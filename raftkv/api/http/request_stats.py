@@ -328,7 +328,7 @@ def _iter_request_keys(record: AuditRecord, explicit_key: bytes | None) -> Itera
     for action, start, end, lease in islice(permissions, _MAX_SAMPLED_KEYS):
         if action is Action.ADMIN or lease:
             continue
-        # A lock's internal keys map to the lock's name, and other internal keys to None.
+        # The internal keys of a lock, election or service map to its name. Other internal keys give None.
         key_range = to_ordinary_key_range(start, end)
         if key_range is not None:
             first_key, _ = key_range

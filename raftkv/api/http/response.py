@@ -157,7 +157,7 @@ class ProblemDetails(Struct):
     retry_after_ms: NonNegativeInt | UnsetType = UNSET
     revision: NonNegativeInt | UnsetType = UNSET
     mod_revision: NonNegativeInt | UnsetType = UNSET
-    # After compaction: the oldest revision that is still available.
+    # After compaction: where the retained history starts.
     oldest: NonNegativeInt | UnsetType = UNSET
     holder: LockHolder | UnsetType | None = UNSET
     allow: str | UnsetType = UNSET

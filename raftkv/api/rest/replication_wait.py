@@ -3,8 +3,8 @@
 These functions run after the write has been applied, so they report a missing confirmation as
 ``NotReplicated`` with the outcome ``applied``.
 
-A *group* is one of the Raft clusters of a sharded store. In an unsharded store, ``sharding.shards`` is None,
-and "this group" is the whole cluster.
+A *group* is one of the Raft clusters of a sharded store. In an unsharded store, ``local_shard_state`` is
+None, and "this group" is the whole cluster.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ async def wait_for_replication(request: Request, revision: int) -> None:
 async def wait_for_replication_in_groups(request: Request, groups: Collection[str], revision: int) -> None:
     """Wait until the members of ``groups`` have applied a batch, if the request has ``replicated=all``.
 
-    This is ``wait_for_replication`` for a sharded store. The groups are queried concurrently.
+    The groups are queried concurrently. Raises ``NotReplicated``.
     """
     local_group = request.database.sharding.local_shard_state
     if request[REPLICATED] != "all" or local_group is None:

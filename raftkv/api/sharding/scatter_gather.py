@@ -47,9 +47,9 @@ async def gather_from_groups(
     ``parse_remote`` extracts the part from another group's response. Raises the errors of both callbacks, the
     errors that other groups respond with, and ``NoQuorum``.
     """
-    # ``shards`` is None if the store isn't sharded.
-    shards_before = request.database.sharding.local_shard_state
-    if shards_before is None:
+    # None if the store isn't sharded.
+    shard_state_before = request.database.sharding.local_shard_state
+    if shard_state_before is None:
         await request.wait_for_fresh_state()
         local_part = await read_local()
 
@@ -134,20 +134,20 @@ async def _query_other_groups(
 ) -> tuple[list[_GroupResponse], RaftkvError | None]:
     """Send the request concurrently to the other groups that own shards.
 
-    Returns the responses, and the error of one such group if any failed. With ``include_empty_groups``,
-    groups without shards are queried too, in case the shard table is out of date.
+    Returns the responses, and one of these groups' errors other than ``ShardMoved``, if any. With
+    ``include_empty_groups``, groups without shards are queried too, in case the shard table is out of date.
     """
     table = request.database.sharding.table
-    shards = request.database.sharding.local_shard_state
+    shard_state = request.database.sharding.local_shard_state
 
     # The shard table is missing if this group has only just joined.
-    if table is None or shards is None:
+    if table is None or shard_state is None:
         return [], None
     owning_groups = {owner.group for owner in table.owners}
     group_names = [
         name
         for name in table.groups
-        if name != shards.group_name and (include_empty_groups or name in owning_groups)
+        if name != shard_state.group_name and (include_empty_groups or name in owning_groups)
     ]
     calls = (request.context.forwarder.call_group(request, name) for name in group_names)
     responses: list[_GroupResponse] = []

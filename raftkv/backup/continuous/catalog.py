@@ -40,10 +40,10 @@ class LogSegmentInfo(NamedTuple):
     last_index: int
 
     # The segment's start time, or ``_UNKNOWN_TIME_MS``. The entries up to ``after_index`` were committed by
-    # then.
+    # then, and the segment's own entries may have been too.
     since_ms: int
 
-    # The segment's end time: no entry after ``last_index`` was acknowledged before then.
+    # The segment's end time, or ``_UNKNOWN_TIME_MS``. No entry after ``last_index`` was acknowledged earlier.
     until_ms: int
 
     size_bytes: int = 0

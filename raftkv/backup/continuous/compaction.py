@@ -39,8 +39,10 @@ def find_expired_objects(
     """Return the objects that aren't needed to restore the time ``cutoff_ms`` or later, in deletion order.
 
     ``is_cluster_active`` means that the cluster is still part of the store. Its latest restorable state is
-    then always retained. With ``is_bucket_full``, more objects expire: the spare snapshot, and segments older
-    than ``cutoff_ms`` that can't be restored because earlier objects were lost.
+    then always retained.
+
+    With ``is_bucket_full``, no spare snapshot is retained, and incomplete uploads expire sooner. An active
+    cluster's segments from before ``cutoff_ms`` then also expire if they follow its last restore window.
     """
     restore_windows = chain.list_restore_windows()
     restorable_until_ms = restore_windows[-1].until_ms if restore_windows else 0
@@ -84,7 +86,7 @@ def _plan_retention(
     if not earlier_snapshots:
         return chain.snapshots, []
 
-    # A restore starts from the newest of the earlier snapshots. All later ones are needed too.
+    # A restore starts from the newest of the earlier snapshots, so retain it and all later ones.
     needed_count = len(chain.snapshots) - chain.snapshots.index(earlier_snapshots[-1])
     retained_count = max(needed_count, min_snapshots)
     retained_snapshots = chain.snapshots[-retained_count:]
@@ -177,7 +179,7 @@ def _merge_into_one_segment(
     merged_segment = LogExcerpt(preceding_entry, tuple(entries), feature_level, until_ms)
     write_segment(bucket, chain, merged_segment, since_ms)
 
-    # If one segment already covered the whole batch, it has the merged segment's name and must stay.
+    # A segment that already covered the whole batch may have the merged segment's name, and must then stay.
     last_index = preceding_entry.index + len(entries)
     merged_name = chain.segment_name(LogSegmentInfo(preceding_entry.index, last_index, since_ms, until_ms))
     bucket.delete([name for name in map(chain.segment_name, batch) if name != merged_name])

@@ -1,8 +1,8 @@
 """Continuously copies one cluster's log to a backup as segments, and takes periodic snapshots.
 
-Log copying continues while a snapshot is uploaded, so that every point in time stays restorable. A gap arises
-if the cluster has already compacted the next entries, or if stored objects are lost. The backup then resumes
-from a new snapshot.
+Log copying continues while a snapshot is uploaded, so that every point in time stays restorable. If the
+cluster has already compacted the next entries, or the latest state depends on lost objects, the backup has a
+gap and resumes from a new snapshot.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class ClusterCopier:
         self.is_restorable = False
         # The latest restore point: when, by ``clock``, the backup was last both caught up and restorable.
         self.restorable_until_s: float | None = None
-        # The log index of the latest restore point. Reset to None when objects are lost.
+        # The log index of the latest restore point. Reset to None after lost objects or a gap in the log.
         self.restorable_index: int | None = None
         # Keeps the restore point from advancing while another thread runs ``on_objects_lost``.
         self._restore_point_lock = threading.Lock()
@@ -93,7 +93,7 @@ class ClusterCopier:
         # The snapshot that is being stored in the background. The result is its size in bytes.
         self._snapshot_future: Future[int] | None = None
         self._snapshot_due_at_s = -inf
-        # The earliest time to retry a failed snapshot, or None if the last attempt didn't fail.
+        # The earliest time to retry a snapshot that failed in the background. Reset to None on success.
         self._snapshot_retry_at_s: float | None = None
         self._last_snapshot_bytes = 0
         self._last_snapshot_index = 0
@@ -244,7 +244,7 @@ class ClusterCopier:
             with self._restore_point_lock:
                 if self.is_restorable and not excerpt.has_more:
                     last_index = excerpt.last_position.index
-                    # Set both together, because other threads read them without the lock.
+                    # Other threads read these without the lock, so keep the two assignments adjacent.
                     self.restorable_until_s, self.restorable_index = requested_at_s, last_index
         return excerpt.has_more
 
@@ -282,9 +282,9 @@ class ClusterCopier:
 
 
 def _recover_last_copied_position(bucket: BackupBucket, chain: BackupChain) -> SnapshotMeta | None:
-    """Remove unreadable trailing segments from ``chain``, and return its last entry's position.
+    """Return the position of the last readable entry in ``chain``, or None if no segment is readable.
 
-    A power loss may leave such segments behind. Returns None if no segment is left.
+    Unreadable trailing segments, which a power loss may leave behind, are removed from ``chain``.
     """
     while (newest_segment := chain.newest_segment) is not None:
         with suppress(UnreadableObjectError):

@@ -96,8 +96,7 @@ class BackupDirectory:
         try:
             current_stat = os.fstat(dir_fd)
             if not os.path.samestat(current_stat, self._known_stat):
-                # The device or inode has changed. A remounted disk has the marker, but a bare mount point
-                # doesn't.
+                # The device or inode changed. A remounted disk has the marker, unlike a bare mount point.
                 if not os.access(self._marker_file_name, os.F_OK, dir_fd=dir_fd):
                     raise gone_error
                 self._known_stat = current_stat

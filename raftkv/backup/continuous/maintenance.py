@@ -30,7 +30,7 @@ _MAX_LISTING_AGE_S = 60.0
 # The listing interval is one second per 50 objects, up to ``_MAX_LISTING_AGE_S``.
 _LISTED_OBJECTS_PER_S = 50
 
-# Limits on all scrubbing, including the first read of each new object.
+# Limits on ``scrub_objects``, which also apply to the first read of each new object.
 _MAX_SCRUB_BYTES_PER_S = 1 << 20
 _MAX_READS_PER_SCRUB = 25
 
@@ -75,7 +75,7 @@ class BackupMaintenance:
         self._retention = retention
         self._warn = warn
         self._clock = clock
-        # Object sizes by name, from the last listing.
+        # Object sizes by name, without the objects that were pruned since the listing.
         self._last_listing: dict[str, int] = {}
         self._listed_at_s = -inf
         self._has_pruned_since_listing = True
@@ -232,9 +232,8 @@ class BackupMaintenance:
     def _delete_expired_objects(self, cluster_id: str, *, aggressive: bool) -> None:
         """Delete a cluster's expired objects.
 
-        An old snapshot may only be deleted if a newer one can replace it, so the oldest retained snapshot is
-        read back first. If it is unreadable (missing or corrupt), the expired objects are recomputed without
-        it.
+        Before an old snapshot is deleted, the oldest retained snapshot is read back, to check that it can
+        replace the old one. If it is missing or corrupt, the expired objects are recomputed without it.
         """
         listed_chain = group_into_chains(self._last_listing)[cluster_id]
         unreadable_chunks: set[str] = set()
@@ -342,7 +341,10 @@ class BackupMaintenance:
 def _exclude_merged_segments(
     names: Container[str], chain: BackupChain, current_chain: BackupChain
 ) -> list[str]:
-    """Return the ``names`` in ``chain``, except for segments whose entries ``current_chain`` still covers."""
+    """Return the ``names`` that belong to the segments and complete snapshots of ``chain``.
+
+    Segments whose entries ``current_chain`` still covers count as merged, and are left out.
+    """
     chunk_names = [
         name for snapshot in chain.snapshots for name in chain.chunk_names(snapshot) if name in names
     ]

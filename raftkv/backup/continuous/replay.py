@@ -1,11 +1,11 @@
 """Point-in-time recovery: builds an ordinary backup file from a continuous backup.
 
-A cluster is rebuilt by replaying its log on top of a snapshot, until an entry is later than the target time.
-The result doesn't depend on objects that are added to the backup afterwards, so all members of a new cluster
-start with the same data.
+A cluster is rebuilt by replaying its log on top of a snapshot, stopping before the first entry that is later
+than the target time. For a given target time, the result doesn't depend on objects that are added to the
+backup afterwards, so all members of a new cluster start with the same data.
 
-A sharded store has several clusters. Its home cluster is replayed first, because its shard table lists the
-others (as ``groups``). All ``*_ms`` values are Unix times.
+A sharded store has several clusters. Its home cluster is replayed first, because its shard table at the
+target time lists the others (as ``groups``). All ``*_ms`` values are Unix times.
 """
 
 from __future__ import annotations
@@ -112,7 +112,8 @@ def open_backup_at(
 ) -> Iterator[tuple[IO[bytes], str]]:
     """Yield a temporary backup file with the state at ``target_time``, and the restored time as text.
 
-    A ``target_time`` of None means the end of the backup. Raises ``BackupError`` and ``FatalNodeError``.
+    If ``target_time`` is None, each cluster is restored as far as its backup allows, and the restored time is
+    the earliest of their end times. Raises ``BackupError`` and ``FatalNodeError``.
     """
     target_ms = None if target_time is None else (target_time - _EPOCH) // timedelta(milliseconds=1)
     with ExitStack() as temp_files:
@@ -267,9 +268,9 @@ class _BackupReplayer:
         return "Try an earlier moment"
 
     def _find_next_restore_point(self, target_ms: int) -> int | None:
-        """Return when the last of the clusters' backups resumes after a gap around ``target_ms``, or None.
+        """Return the time by which all clusters with a gap at ``target_ms`` have resumed their backups.
 
-        Clusters that have no later restore point are ignored.
+        Clusters that have no later restore point are ignored. Returns None if that leaves no gap.
         """
         gap_ends_ms = []
         for chain in self._chains.values():
@@ -471,8 +472,7 @@ class _BackupReplayer:
                         advance(len(chunk))
                     return restorer.finish(), reader
                 except ValueError as error:
-                    # The checksums match, so the snapshot isn't corrupt. This release doesn't support its
-                    # format.
+                    # The checksums match, so the cause is an unsupported format rather than corruption.
                     raise BackupError(f"{reader.path}: {error}. Use the release that wrote it") from error
 
 
@@ -495,13 +495,13 @@ def _intersect_windows(
         for other in other_windows
     ]
     merged: list[RestoreWindow] = []
-    for first_ms, last_ms in sorted(overlaps):
-        if first_ms > last_ms:
+    for since_ms, until_ms in sorted(overlaps):
+        if since_ms > until_ms:
             continue
-        if merged and first_ms <= merged[-1].until_ms + 1:
-            merged[-1] = RestoreWindow(merged[-1].since_ms, max(last_ms, merged[-1].until_ms))
+        if merged and since_ms <= merged[-1].until_ms + 1:
+            merged[-1] = RestoreWindow(merged[-1].since_ms, max(until_ms, merged[-1].until_ms))
         else:
-            merged.append(RestoreWindow(first_ms, last_ms))
+            merged.append(RestoreWindow(since_ms, until_ms))
     return merged
 
 
@@ -511,7 +511,7 @@ def _get_shard_state_revisions(machine: KvMachine) -> tuple[int, int]:
 
 
 def _plan_rewinds_for_missing_shards(clusters: Sequence[_ReplayedCluster]) -> dict[str, int]:
-    """For each shard that no cluster has, plan to undo the latest step of its move.
+    """For each shard that lacks an up-to-date copy in ``clusters``, plan to undo its move's latest step.
 
     Returns a mapping from cluster id to the index of the last entry that may be applied.
     """
@@ -533,12 +533,12 @@ def _find_cluster_with_newest_shard_state(
 ) -> _ReplayedCluster:
     """Return the cluster with the highest epoch for ``shard``. On a tie, prefer one that has dropped it."""
 
-    def get_move_progress(cluster: _ReplayedCluster) -> tuple[int, bool]:
+    def get_state_recency(cluster: _ReplayedCluster) -> tuple[int, bool]:
         state = cluster.local_shards[shard]
         has_dropped_shard = state.stage is ShardStage.NONE
         return state.epoch, has_dropped_shard
 
-    return max(clusters, key=get_move_progress)
+    return max(clusters, key=get_state_recency)
 
 
 def _find_last_restore_point(
@@ -546,7 +546,8 @@ def _find_last_restore_point(
 ) -> int | None:
     """Return the latest segment boundary that ``chain`` can restore according to its listing, or None.
 
-    The time precedes both ``before_ms`` and the entry at ``before_index``. Either can be None for no limit.
+    The time precedes both ``before_ms`` and the segment that contains the entry ``before_index``. Either can
+    be None for no limit.
     """
     windows = chain.list_restore_windows()
     candidates_ms = []

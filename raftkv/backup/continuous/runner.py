@@ -5,8 +5,8 @@
 - The maintenance thread checks, merges and deletes stored objects.
 - The caller of ``ContinuousBackup.run`` waits for a stop signal, and re-raises the other threads' errors.
 
-After a stop signal, copying continues until the final writes acknowledged before it can be restored. All
-timestamps in this module are values of ``time.monotonic()``.
+The *final writes* are those acknowledged before the stop signal. Copying continues until they can be
+restored. All timestamps in this module are values of ``time.monotonic()``.
 """
 
 from __future__ import annotations
@@ -82,6 +82,7 @@ class _RemoteClusterSource:
 
     def check_backup_possible(self) -> None:
         """Fail early if the user lacks permission for backups, or the cluster has a custom state machine."""
+        # A snapshot request tests the permission even if the cluster has no keys.
         with translate_node_errors(), self.open_snapshot() as download:
             reader = SnapshotReader(download, Path("the node's snapshot"))
             if is_custom_state_chunk(next(iter(reader), b"")):
@@ -121,7 +122,7 @@ class _GroupBackupState:
         # Cleared when the backup is up to date again.
         self.last_warning: str | None = None
 
-        # The lag is measured from this time until the group can be restored at all.
+        # The lag is measured from this time while the group has no restore point.
         self._started_at_s = started_at_s
 
     @property
@@ -156,7 +157,7 @@ class ContinuousBackup:
             client: A client of the store to back up.
             bucket: The destination.
             snapshot_interval_s: The interval between snapshots.
-            retain_s: How long restore points are retained. If None, the bucket's stored retention applies.
+            retain_s: How long restore points are retained. If None, ``RetentionManager`` chooses.
             inform: Called from several threads with status messages, such as when a group has caught up.
             warn: Called from several threads with a message after a failure.
         """
@@ -310,7 +311,7 @@ class ContinuousBackup:
         return False
 
     def _run_startup_step_with_retries(self, step: Callable[[], T]) -> T:
-        """Retry ``step`` after transient errors. Other errors suggest a misconfiguration, and raise."""
+        """Retry ``step`` after transient errors. Other errors suggest a misconfiguration, and propagate."""
         while True:
             try:
                 result = step()

@@ -1,7 +1,7 @@
 """A minimal certificate authority (CA) for trials and tests. Requires the ``cryptography`` package.
 
-The CA is stored in ``DIR/ca.crt`` and ``DIR/ca.key``. Each host and each user gets a subdirectory with all
-the files that a node or client needs: ``ca.crt``, ``tls.crt`` and ``tls.key``.
+The CA is stored in ``DIR/ca.crt`` and ``DIR/ca.key``. Each node and each user gets a subdirectory with the
+files that it needs: ``ca.crt``, ``tls.crt`` and ``tls.key``.
 """
 
 from __future__ import annotations

@@ -245,7 +245,7 @@ class ClusterObserver:
         return self._record_events(events)
 
     def _track_leader_change(self, now_s: float) -> list[ClusterEvent]:
-        """Update the known leader, and return an event if it has changed, disappeared or come back."""
+        """Update the known leader, and return an event if the leader changed, disappeared or came back."""
         leader = find_leader(self.nodes)
         if leader is None:
             if not self.has_polled_all_endpoints or self._is_leaderless:

@@ -131,7 +131,7 @@ def finish(client: Client, output: str) -> None:
 
 @contextmanager
 def _open_importer(client: Client, output: str) -> Iterator[EtcdImporter]:
-    """Yield an importer that reports progress and warnings on stderr. Its errors become ``CliError``."""
+    """Yield an importer that reports on stderr, and turn ``ImportFailed`` into ``CliError``."""
     from raftkv.etcd.importing.errors import ImportFailed  # noqa: PLC0415
     from raftkv.etcd.importing.importer import EtcdImporter  # noqa: PLC0415 - needs an extra
 

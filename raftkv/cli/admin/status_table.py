@@ -63,7 +63,7 @@ LAG_WARNING_ENTRIES = 1_000
 
 
 def format_plain_table(nodes: Sequence[ObservedNode], now_s: float) -> str:
-    """Return aligned columns without colours: a header, and a line for each node."""
+    """Return aligned columns without colors: a header, and a line for each node."""
     leader = find_leader(nodes)
     return format_columns(
         [COLUMNS, *(_format_node_row(node, leader, now_s) for node in _sort_by_name(nodes))]
@@ -95,7 +95,7 @@ def render_rich_table(nodes: Sequence[ObservedNode], now_s: float, width: int) -
         row = [
             Text(cells[column] or "-", style=_choose_cell_style(column, cells, node)) for column in columns
         ]
-        # The last column, LINKS, has a separate color for each peer.
+        # The last column, LINKS, colors each peer by the state of its connection.
         row[-1] = _render_peer_links(node)
         table.add_row(*row)
     return table
@@ -191,7 +191,7 @@ def _sort_by_name(nodes: Sequence[ObservedNode]) -> list[ObservedNode]:
 def _format_node_row(node: ObservedNode, leader: ObservedNode | None, now_s: float) -> list[str]:
     """Return one cell for each of ``COLUMNS``."""
     if node.report is None:
-        # Only NODE and ROLE are known. The reason goes in the last column.
+        # Only NODE and ROLE are known. The plain table shows the reason in the last column.
         blanks = ["" for _ in COLUMNS[2:-1]]
         return [node.name, "unreachable", *blanks, _format_unreachable_reason(node, now_s)]
     log_indexes = [node.get_reported_int(name) for name in ("commit_index", "last_applied", "last_index")]

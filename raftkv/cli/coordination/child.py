@@ -2,10 +2,12 @@
 
 ``supervise_command`` runs the command in a new process group, forwards signals to it, and waits until the
 whole group has exited. Most signals go only to the group leader, which is responsible for stopping its
-workers. On a terminal, the command behaves as if it ran in this process's group (``terminal.py``).
+workers. Once the leader has exited, any remaining processes are stopped too. On a terminal, the command
+behaves as if it ran in this process's group (``terminal.py``).
 
-A command is stopped with SIGTERM, followed by SIGKILL after a grace period. If its lease is about to expire,
-a separate process (``watchdog.py``) sends these signals, so they arrive even if this process is suspended.
+Processes are stopped with SIGTERM, followed by SIGKILL after a grace period. If the command's lease is about
+to expire, a separate process (``watchdog.py``) sends these signals, so they arrive even if this process is
+killed or suspended.
 
 Deadlines (``..._deadline_s``, ``..._at_s``) use ``time.monotonic()``.
 """
@@ -30,7 +32,7 @@ from raftkv.cli.coordination.orphans import spawn_tracked_process
 from raftkv.cli.coordination.terminal import TerminalJobControl, is_in_foreground
 from raftkv.cli.signals import has_seen_sigterm
 
-# The interval for polling a command. A wait starts with a shorter one, to notice a quick exit promptly.
+# The interval for polling a command. Polling starts faster, to notice a quick exit promptly.
 POLL_S = 0.05
 _INITIAL_POLL_S = 0.0005
 _POLL_GROWTH_FACTOR = 4
@@ -114,7 +116,7 @@ class WatchdogHandle:
         """Start ``command`` in a new process group, which may run until ``lease_deadline_s``.
 
         The new process first runs ``watchdog.py start``, which reports its group id to the watchdog and then
-        execs ``command``.
+        execs ``command``, so the command never runs unwatched.
         """
         # Send the first deadline from here. If the child sent it, it could arrive late and overwrite a newer
         # deadline.
@@ -397,7 +399,7 @@ class SupervisedCommand:
     # -- signals to this process ---------------------------------------------------------------------------
 
     def forward_signal(self, signum: int, frame: FrameType | None = None) -> None:
-        """Forward a signal to the command. For a job, the first SIGTERM is deferred by the grace period.
+        """Forward a signal to the command. If a job's first stop signal is SIGTERM, it is deferred.
 
         SIGTERM and SIGINT also start the grace period. Other signals don't, because they may only request a
         reload or a status report.
@@ -454,7 +456,7 @@ def supervise_command(
     """Run ``command`` under supervision for the duration of the ``with`` block.
 
     Leaving the block stops the command if necessary, and waits for its process group to exit. A command that
-    can't be started gets the exit code that a shell would report.
+    can't be executed gets the exit code that a shell would report.
 
     Args:
         command: The program and its arguments.
@@ -463,9 +465,9 @@ def supervise_command(
         time_limit_s: How long the command may run before it is stopped.
         lease: ``(ttl_s, lease_deadline_s)`` of the lease that the command depends on, if any. Report renewals
             with ``SupervisedCommand.set_lease_deadline``.
-        stop_taking_jobs: For a queue or cron job: called from a signal handler when this process is asked to
-        stop. If
-            given, the first SIGTERM is forwarded only after the grace period, so that the job can finish.
+        stop_taking_jobs: Marks the command as a queue or cron job. It is called from a signal handler when
+            this process is asked to stop. If the first stop signal is SIGTERM, it is forwarded only after the
+            grace period, so that the job can finish.
         stdin: The command's input, or None to inherit this process's.
     """
     with (
@@ -518,10 +520,10 @@ def _buffer_signals() -> Iterator[tuple[list[int], list[int]]]:
 
     Yields two lists:
 
-    - The signals that this process handles. Ignored signals (as under ``nohup``) are left out, so they stay
+    - The signals to forward to the command. Ignored signals (as under ``nohup``) are left out, so they stay
       ignored, both here and in the command.
-    - The signals received so far, which grows as more arrive. It starts with SIGTERM if that arrived before
-      the block, for example while a job was being claimed.
+    - The buffer of received signals. It starts with SIGTERM if that arrived before the block, for example
+      while a job was being claimed.
     """
     buffered_signals: list[int] = []
     handlers = {

@@ -1,7 +1,7 @@
 """Table and JSON formatting of queue jobs, including recognition of Django tasks and their ids.
 
-A *task* is a job whose value is a function call in JSON. A *dead letter* is a job that has used up its
-attempts. Dead letters are grouped by task and error type.
+A *task* is a job whose value is a function call in JSON. A *dead letter* is a failed job that is no longer
+retried automatically.
 """
 
 from __future__ import annotations

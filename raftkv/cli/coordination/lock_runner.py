@@ -132,6 +132,8 @@ def run_under_lock(
             # From now on, a forced release of the lock also counts as a loss of the lease.
             lease.track_lock(holder.fencing_token)
 
+            # Avoid the name RAFTKV_LEASE: in 0.3.0, it sets --lease for any ``raftkv put`` that the command
+            # runs, and later releases warn about it.
             env_vars = {
                 "RAFTKV_FENCING_TOKEN": str(holder.fencing_token),
                 "RAFTKV_HELD_LEASE": str(lease.id),
@@ -230,7 +232,8 @@ class _RetryingLockAcquirer:
 
     def sleep_before_retry_or_raise(self, error: RaftkvError) -> None:
         """Sleep before the next attempt, or raise ``error`` if it shouldn't be retried."""
-        # The configuration worked until the lease was lost, so retry all but permanent errors from now on.
+        # Only a waiter that the cluster has accepted can lose its place. So the configuration works, and all
+        # but permanent errors are retried from now on.
         if isinstance(error, LockLost | NoSuchLease):
             self._retry_state.has_started = True
         with show_client_warnings():

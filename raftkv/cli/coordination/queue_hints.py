@@ -1,6 +1,6 @@
 """Warnings about mistyped queue names.
 
-An unknown name can't be treated as an error, because an empty queue has no keys either.
+An unknown name can't be treated as an error, because an empty queue may have no keys either.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from raftkv.cli.client_log import print_to_stderr
 from raftkv.cli.output import escape_bytes
 from raftkv.client.encoding import encode_key
 
-# Timeout for each of the check's two requests. During an outage, they delay the command's own error.
+# Timeout for each request of the check. It is short, because in an outage it delays the command's own error.
 _TIMEOUT_S = 2.0
 _MIN_SIMILARITY = 0.75
 _MAX_SUGGESTIONS = 3
 
 
 def warn_if_unknown_queue(client: Client, name: str, *, may_be_new: bool = False) -> None:
-    """Warn if the queue has no jobs, and either has no workers or is paused.
+    """Warn if the name may be mistyped, because the queue shows no sign of use.
 
     With ``may_be_new``, warn only if a similar name exists.
     """
@@ -34,8 +34,8 @@ def warn_if_unknown_queue(client: Client, name: str, *, may_be_new: bool = False
         # The command itself may still succeed, for example for a user with write-only permission.
         return
 
-    # An empty queue is listed only if it has a worker or is paused. A worker confirms the name, but a pause
-    # doesn't, because ``queue pause`` may have been run with the same typo.
+    # An empty queue is listed if a live worker has taken a job from it, which confirms the name. It is also
+    # listed if it is paused, but ``queue pause`` may have been run with the same typo.
     if name in queues and not stats.paused:
         return
     similar = [escape_bytes(encode_key(other)) for other in queues if _is_similar_name(name, other)]

@@ -43,7 +43,7 @@ EXIT_NOT_EXECUTABLE = 126
 # How long to wait for the group to exit after SIGKILL.
 KILL_TIMEOUT_S = 1.0
 
-# The command inherits the liveness pipe under at least this number, high enough that scripts won't reuse it.
+# The lowest descriptor number for the command's copy of the liveness pipe. Scripts don't reuse one this high.
 MIN_LIVENESS_FD = 100
 
 STDIN_FD = 0

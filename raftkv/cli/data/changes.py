@@ -70,7 +70,8 @@ class AnnotatedChange:
 class ChangeHistoryReader:
     """A reader of annotated changes, newest first.
 
-    It needs at least one request for each key, and for each parent directory to look for sync messages.
+    Reading a key's versions takes at least one request. So does reading each parent directory's sync
+    messages, which are then cached.
     """
 
     def __init__(self, client: Client) -> None:
@@ -127,7 +128,7 @@ class ChangeHistoryReader:
     def list_changes_in_diff(
         self, difference: Difference, limit: int, *, until_now: bool
     ) -> list[AnnotatedChange]:
-        """Return up to ``limit`` changes that led to one key's ``difference``, newest first.
+        """Return the last ``limit`` changes that led to one key's ``difference``, newest first.
 
         For example, a key was written at revisions 3, 5, 8 and 12. If revisions 4 and 10 were compared, the
         result is the changes at 8 and 5. ``until_now`` means that the diff ends at the present.
@@ -140,7 +141,7 @@ class ChangeHistoryReader:
             # The history no longer has the necessary versions.
             return []
 
-        # Read backward in time, as far as the start of the diff.
+        # Read back to the start of the diff or, if the key didn't exist then, to the creation of ``after``.
         if before:
             first_revision = before.mod_revision + 1
         elif after:

@@ -151,7 +151,7 @@ class _NumberLiteral:
     value: int | float
 
     def __str__(self) -> str:
-        """Return the text to store. Notations other than plain decimal, such as 0x1F, are converted."""
+        """Return the text to store. Notations such as 0x1F and 1_000 are converted to plain decimal."""
         return self.source_text if _DECIMAL.fullmatch(self.source_text) else str(self.value)
 
     @property
@@ -338,7 +338,7 @@ class _QuotingYamlRepresenter(SafeRepresenter):
 
 
 _QuotingYamlRepresenter.add_representer(str, _QuotingYamlRepresenter.represent_text)
-# Emit the nodes that ``_to_yaml_value`` builds unchanged.
+# ``_to_yaml_value`` builds some nodes itself. Emit those unchanged.
 _QuotingYamlRepresenter.add_representer(ScalarNode, lambda _, node: node)
 
 

@@ -64,7 +64,8 @@ def batch(file: BinaryIO, client: Client, output: str, **options: Any) -> None:
         _print_results(response)
         click.echo(f"revision {response.get('revision')}")
 
-    # After a retry, the results are missing if they were too large to store. Any operation may have failed.
+    # After a retry, the results are missing if they were too large to store. Without them, it is unknown
+    # whether an operation failed.
     if response.get("results") is None:
         raise SystemExit(ExitCode.UNKNOWN)
     if any("error" in result for result in response["results"]):

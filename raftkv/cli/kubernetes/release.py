@@ -31,7 +31,8 @@ from raftkv.cli.kubernetes.api import KubernetesClient
 from raftkv.cli.output import CliError
 from raftkv.client.calls.cluster import Members
 
-# The StatefulSet annotation that holds the ``restore_digest`` of the currently deployed Helm revision.
+# The StatefulSet annotation that holds the ``restore_digest`` of the latest restore. It stays set after the
+# chart's ``restore.*`` values are removed.
 _RESTORE_ANNOTATION = "raftkv/restore"
 _NOTHING_CHANGED = "Nothing was changed"
 

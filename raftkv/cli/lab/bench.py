@@ -159,7 +159,7 @@ async def _run_benchmark(
     """Create the keys, generate the load, delete the keys, and return the measured duration in seconds.
 
     Each client gets one of the ``endpoint_rotations``, which spreads the clients across the nodes. Raises
-    ``RaftkvError`` if the keys can't be created.
+    ``RaftkvError`` if the keys can't be created or deleted.
     """
     # ``learn=False`` turns off member discovery, so that only the given endpoints are used.
     clients = [AsyncClient(urls, timeout=timeout_s, learn=False) for urls in endpoint_rotations]

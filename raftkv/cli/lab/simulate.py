@@ -1,8 +1,7 @@
 """``raftkv simulate``: run clusters in virtual time, inject faults, and check invariants after every step.
 
 Each seed yields one run, whose faults are numbered. A failing run is *shrunk* by rerunning it with fewer and
-fewer faults, as long as it still fails. A *probe* counts how often the runs reach a rare case. A *story* is
-the step-by-step account of a run that ``--record`` writes.
+fewer faults, as long as it still fails. A *probe* counts how often the runs reach a rare case.
 """
 
 from __future__ import annotations
@@ -167,7 +166,7 @@ def _simulate_seeds(
     from raftkv.sim.report import simulate_in_parallel, simulate_seed  # noqa: PLC0415
     from raftkv.sim.shrink import shrink_failing_run  # noqa: PLC0415
 
-    play_seed = partial(simulate_seed, consensus=consensus, group_count=groups, test_history=history)
+    run_seed = partial(simulate_seed, consensus=consensus, group_count=groups, test_history=history)
     # For the command line that reproduces a failure.
     non_default_options = ""
     if consensus != "raft":
@@ -183,7 +182,7 @@ def _simulate_seeds(
         task = progress.add_task("simulating", total=seed_count)
         for report in simulate_in_parallel(
             range(first_seed, first_seed + seed_count),
-            partial(play_seed, fault_numbers=fault_numbers),
+            partial(run_seed, fault_numbers=fault_numbers),
             process_count,
         ):
             progress.advance(task)
@@ -192,7 +191,7 @@ def _simulate_seeds(
                 progress.update(task, description=f"simulating, {len(totals.failed_seeds)} failed")
                 if len(totals.failed_seeds) == 1 and fault_numbers is None:
                     _show_shrunk_failure(
-                        shrink_failing_run(report, run_with_faults=play_seed),
+                        shrink_failing_run(report, run_with_faults=run_seed),
                         len(report.faults),
                         non_default_options,
                         echo,

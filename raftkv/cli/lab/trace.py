@@ -1,6 +1,6 @@
 """``raftkv trace``: show a recorded simulation.
 
-A trace file contains one or more *stories*. Each is the step-by-step account of one simulated run.
+A trace file contains one or more traces. Each records the steps of one simulated run.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ def trace(file: BinaryIO, *, messages: bool) -> None:
     """
     from raftkv.sim.explain.diagram import render_sequence_diagram  # noqa: PLC0415
 
-    for story in read_trace(file, "FILE"):
-        story.steps = [step for step in story.steps if messages or not step.message]
-        click.echo(f"{story.title}\n\n{render_sequence_diagram(story, make_console())}\n")
+    for recorded_trace in read_trace(file, "FILE"):
+        recorded_trace.steps = [step for step in recorded_trace.steps if messages or not step.message]
+        click.echo(f"{recorded_trace.title}\n\n{render_sequence_diagram(recorded_trace, make_console())}\n")
 
 
 def read_trace(file: BinaryIO, param_hint: str) -> list[RecordedTrace]:
-    """Decode the stories in a trace file. ``param_hint`` names the CLI parameter in error messages."""
+    """Decode the traces in ``file``. ``param_hint`` names the CLI parameter in error messages."""
     from raftkv.sim.world.story import decode_traces  # noqa: PLC0415
 
     try:
@@ -50,8 +50,8 @@ def read_trace(file: BinaryIO, param_hint: str) -> list[RecordedTrace]:
         ) from None
 
 
-def write_trace(path: Path, stories: Iterable[RecordedTrace]) -> None:
+def write_trace(path: Path, traces: Iterable[RecordedTrace]) -> None:
     from raftkv.sim.world.story import encode_traces  # noqa: PLC0415
 
     with translate_os_errors(f"{path} can't be written"):
-        path.write_text(encode_traces(stories), encoding="utf-8")
+        path.write_text(encode_traces(traces), encoding="utf-8")

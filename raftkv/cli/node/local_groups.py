@@ -62,7 +62,7 @@ def _count_node_directories(directory: Path) -> int:
 
 
 def add_groups_and_rebalance(urls_by_group: Mapping[str, Sequence[str]], stopping: threading.Event) -> None:
-    """Register any new groups with the home cluster, and rebalance until every group owns shards.
+    """Register any new groups with the home cluster, rebalance the shards, and wait for the moves.
 
     The home cluster must come first in ``urls_by_group``. No shard is moved if every group already owns some.
     """

@@ -1,6 +1,6 @@
 """``raftkv wal``: read-only inspection of a node's write-ahead log. The node may be running.
 
-If the log is corrupt, the exit code is 1, and the message says whether the node would repair it.
+If the log is corrupt, the exit code is 1, and ``wal verify`` says whether the node would repair it.
 """
 
 from __future__ import annotations

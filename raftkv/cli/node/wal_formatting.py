@@ -1,7 +1,7 @@
 """JSON and text formatting of WAL records and their commands, for ``raftkv wal dump``.
 
 A record's ``detail`` holds its fields. For a log entry, ``detail["data"]`` is the payload: the cluster's
-membership if the entry's kind is CONFIG, and otherwise a batch of commands. That batch is unrelated to
+membership in a CONFIG entry, or a batch of commands in a BATCH entry. That batch is unrelated to
 ``record.batch``, which numbers the WAL's disk writes.
 """
 
@@ -25,8 +25,7 @@ _MAX_SHOWN_BYTES = 200
 
 
 class _DecodedCommandBatch(NamedTuple):
-    # ``creator.incarnation.sequence``, or None if the payload is empty or undecodable. The creator is the id
-    # of a node's data directory, and the incarnation counts that node's starts.
+    # ``node.incarnation.seq`` (see ``BatchId``), or None if the payload is empty or undecodable.
     batch_id: str | None
 
     # The commands as JSON objects. None if the payload is undecodable.

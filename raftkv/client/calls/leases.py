@@ -38,9 +38,8 @@ from raftkv.errors import LeaseLost, NoSuchLease, RaftkvError
 T = TypeVar("T")
 
 _RENEWALS_PER_TTL = 3
-# A renewal is retried after this delay if its error was transient.
 _TRANSIENT_RETRY_DELAY_S = 0.05
-# After any other error, a renewal is retried less often, because a person has to fix the cause.
+# A renewal is retried less often after a non-transient error, because a person has to fix the cause.
 _NON_TRANSIENT_RETRIES_PER_TTL = 10
 _CLUSTER_SWITCH_REASON = "the cluster was restored from a backup or recovered"
 
@@ -50,7 +49,7 @@ class LeaseClientProtocol(Protocol):
 
     @property
     def _cluster_tracker(self) -> ClusterIdTracker:
-        """The tracker of the current cluster id, which is "" until the first response."""
+        """The tracker of the cluster id, which changes after a restore or a recovery."""
 
     async def grant(
         self, ttl: Duration, *, key: Key | None = None, timeout: Duration | None = None
@@ -149,7 +148,7 @@ class AsyncKeptLease(BackgroundService):
 
     @property
     def why_lost(self) -> str:
-        """When and why the lease was lost. Only meaningful if ``lost`` is true."""
+        """Why the lease was lost, and when, if that was recorded. Only meaningful if ``lost`` is true."""
         if self._loss_reason is None and self._has_switched_cluster:
             return _CLUSTER_SWITCH_REASON
         return self._loss_reason or f"the lease was not renewed within its TTL of {self.ttl_s:g} s"

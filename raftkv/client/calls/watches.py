@@ -102,7 +102,7 @@ class AsyncWatch:
     async def _open_and_prefetch(self, timeout: Duration | None) -> None:
         """Open the stream, and wait for the first batch, which shows that a node has accepted the watch."""
         if timeout is not None:
-            # Generators are lazy, so the stream that this replaces hasn't connected yet.
+            # Replace the stream from ``__init__``, which doesn't connect until it is read.
             self._batches_from_stream = self._receive_batches(self._open_stream(timeout=timeout))
         self._prefetched_batch = await anext(self._batches_from_stream)
 

@@ -68,7 +68,7 @@ class Credentials:
             self._static_headers = _build_bearer_header(token.strip())
 
     def get_headers(self) -> Mapping[str, str]:
-        """Return the headers for a request. Raises ``BadRequest`` if the token file can't be read."""
+        """Return the headers for a request. Raises ``BadRequest`` if the token file was never readable."""
         if self._token_source is None:
             return self._static_headers
         tokens = self._token_source()

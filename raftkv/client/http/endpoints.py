@@ -58,7 +58,10 @@ def split_origin_and_prefix(endpoint: str) -> tuple[str, str]:
 
 
 class _EndpointFailure(NamedTuple):
-    """A summary of an endpoint's last error, whose traceback would keep the request alive if stored."""
+    """A summary of an endpoint's last error.
+
+    The error itself isn't stored, because its traceback would keep the request alive.
+    """
 
     reason: str
     error_type: type[Exception]

@@ -8,7 +8,8 @@ request to one node. It passes through these layers:
 2. ``retries`` chooses the node and the start time of each attempt. ``attempts`` runs attempts concurrently,
    and ``failures`` decides whether an error ends the call.
 3. ``sender`` makes a single attempt, and updates the client's view of the cluster from the response.
-4. ``websocket`` carries the first attempt if a socket is open, and ``session`` carries all others.
+4. ``session`` sends the attempt over HTTP. If a WebSocket is open, ``websocket`` may carry it instead,
+   usually for a first attempt.
 """
 
 from __future__ import annotations
@@ -139,7 +140,7 @@ class RequestExecutor:
             try:
                 response = await self._send_admitted_request(request, timeout_s)
             except RaftkvError as error:
-                # An infinite latency stands for no response.
+                # An infinite latency tells the limiter that the cluster was unavailable.
                 limiter.adjust_limit(
                     inf if is_cluster_unavailable_error(error) else self.runtime.time() - admitted_at_s
                 )
@@ -155,7 +156,7 @@ class RequestExecutor:
                 return self._send_with_idempotency_key(request, timeout_s, self._idempotency_key_generator)
             # Without an idempotency key, sending the write twice could apply it twice.
             request = request._replace(repeatable=False)
-        # The resend window (see ``retries``) is infinite, because only a generated idempotency key limits it.
+        # ``resend_window_s`` is infinite, because the client only tracks the expiry of generated keys.
         return send_with_retries(self.sender, request, timeout_s, inf)
 
     async def _send_with_idempotency_key(

@@ -1,7 +1,10 @@
-"""Decides when a client call stops retrying, and which error it raises.
+"""Decides when a client call stops retrying, and which error it raises. This module does no I/O.
 
-A call may make several attempts, on different nodes. The ``outcome`` of its final error must hold for all of
-them: if any attempt may have applied the write, the outcome is unknown. This module does no I/O.
+A call may make several attempts, on different nodes, and the ``outcome`` of its final error must hold for all
+of them. If any attempt may have applied the write, the outcome is unknown, with two exceptions:
+
+- An error with the outcome ``applied`` is raised immediately, whatever other attempts have reported.
+- Some errors prove that no attempt succeeded, such as a failed condition stored under the idempotency key.
 """
 
 from __future__ import annotations

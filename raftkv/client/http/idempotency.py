@@ -69,9 +69,7 @@ class IdempotencyKeyGenerator:
         generate_gap: Callable[[], int] = _generate_sequence_gap,
         clock: Callable[[], float] = _wall_clock_s,
     ) -> None:
-        """``generate_id`` returns 32 random hexadecimal digits, and ``generate_gap`` how many numbers to
-        skip.
-        """
+        """``generate_id`` returns 32 random hex digits, and ``generate_gap`` how many numbers to skip."""
         self.max_retry_s = MAX_RETRY_S
         self._generate_id = generate_id
         self._generate_gap = generate_gap

@@ -1,4 +1,4 @@
-"""Fixed limits on a client's concurrent requests, which bound its connections and threads.
+"""Fixed limits on a client's concurrent HTTP requests, which bound its connections and threads.
 
 There is a separate limit for each combination of:
 

@@ -54,7 +54,7 @@ def find_proxy(endpoint: str) -> Proxy | None:
 
 
 def translate_proxy_connect_error(proxy: Proxy | None, error: BaseException) -> RequestNotSent:
-    """Translate an error like ``translate_connect_error``, and add the proxy's URL to the message."""
+    """Translate an error like ``translate_connect_error``, and name the proxy unless it is a TLS error."""
     failure = translate_connect_error(error)
     if proxy is None or isinstance(failure, TlsHandshakeFailed):
         return failure

@@ -206,9 +206,9 @@ class RequestSender:
         """Check that a node responds at the attempt's endpoint, and return an error if not.
 
         This protects requests that aren't safe to send twice. If one reached a hung node, or a server that
-        isn't a node, the client couldn't tell whether it was applied. The probe's duration is deducted from
-        the attempt's time limit. It is skipped if a node responded to the endpoint's last request, or if
-        there is no other endpoint.
+        isn't a node, the client couldn't tell whether it was applied. The probe is skipped if a node
+        responded to the last request to this endpoint, or if there is no other endpoint. Its duration is
+        deducted from the attempt's time limit.
         """
         endpoint = attempt.endpoint
         started_at_s = self.runtime.time()

@@ -40,8 +40,7 @@ from raftkv.errors import BadRequest
 
 T = TypeVar("T")
 
-# After a node rejects a new client certificate, the previous certificate is used with that node for this
-# long.
+# How long to use the previous client certificate with a node that has rejected the new one.
 _CERT_FALLBACK_S = 1.0
 
 # Either header identifies a response as coming from a raftkv node.

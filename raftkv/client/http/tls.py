@@ -62,14 +62,16 @@ class TlsContextLoader:
         self._file_signatures: list[FileSignature] = []
 
     def get_context(self) -> ssl.SSLContext:
-        """Return the context for the current files. Raises ``BadRequest`` if no load has ever succeeded."""
+        """Return the context for the current files.
+
+        Raises ``BadRequest`` if no load has ever succeeded, or if the private key is encrypted.
+        """
         try:
             signatures = [read_file_signature(path) for path in self._settings if path]
             if self._context is None or signatures != self._file_signatures:
                 self._context, self._file_signatures = self._load(), signatures
         except OSError as error:
-            # This also catches ``ssl.SSLError``. Keep using the old context while the files are being
-            # replaced.
+            # This includes ``ssl.SSLError``. Keep the old context while the files are being replaced.
             if self._context is not None:
                 return self._context
             paths = ", ".join(filter(None, self._settings))

@@ -3,7 +3,7 @@
 A transport sends a request once: it never retries, follows redirects or normalizes the path. The endpoints
 that it receives have no path. It needs no request timeouts, because ``HttpSession`` interrupts it.
 
-Every failure is either ``RequestNotSent`` (certainly not executed) or ``NoResponse`` (possibly executed).
+A network failure is either ``RequestNotSent`` (certainly not executed) or ``NoResponse`` (possibly executed).
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class RequestNotSent(Exception):
 
 
 class BadEndpoint(RequestNotSent):
-    """The endpoint is wrong: nothing listens there, the host name is unknown, or TLS can't be set up."""
+    """The endpoint is unusable: for example, nothing listens there, the host is unknown, or TLS fails."""
 
 
 class TlsHandshakeFailed(BadEndpoint):

@@ -42,7 +42,7 @@ class _BarrierState:
     # The number of parties that must arrive in each round.
     parties: int
     round: int = 1
-    # The members' lease ids.
+    # The members' lease ids. Membership lasts across rounds, unless a round is broken.
     members: tuple[int, ...] = ()
     # The number of parties that have arrived in this round.
     arrived: int = 0
@@ -115,7 +115,7 @@ class AsyncBarrier:
         self._ttl_s = to_seconds(ttl)
         self._prefix = build_recipe_prefix("barriers", name)
         self._state_key = f"{self._prefix}state"
-        # The party has a lease only while it is a member.
+        # Set when the party first arrives, and cleared when it leaves or fails.
         self._kept_lease: AsyncKeptLease | None = None
         # Whether the party is inside its ``async with`` block, and so stays a member between rounds.
         self._is_in_with_block = False

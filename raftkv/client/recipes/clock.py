@@ -1,7 +1,8 @@
 """``ClusterClock`` provides a wall-clock time on which all client processes agree.
 
-This time is the median of the voters' clocks (``archive/clock.py``). Recipes such as schedules never store or
-compare their host's time, because one host with a wrong clock would mislead all others.
+This time is the median of the voters' clocks, which also timestamps the history (``archive/clock.py``).
+Recipes such as schedules store and compare it instead of their host's time, because one host with a wrong
+clock would mislead all others.
 """
 
 from __future__ import annotations

@@ -45,8 +45,8 @@ async def campaign_until_stopped(
 ) -> NoReturn:
     """Repeatedly campaign, run ``work`` as the leader, and resign.
 
-    At first, only transient cluster errors are retried. ``work`` must call ``RetryState.record_success`` once
-    it has started. From then on, every error is retried unless it is known to be permanent.
+    ``work`` must call ``RetryState.record_success`` once it has started. Until the first recorded success,
+    only transient cluster errors are retried. After that, all but permanent errors are.
 
     Raises any cluster error that isn't retried, or ``ActivityStopped`` when the client's graceful shutdown
     stops the campaign through ``activity``.

@@ -282,8 +282,9 @@ class StoppableActivity:
     def timeout_on_shutdown(self) -> AbstractAsyncContextManager[None]:
         """Return a timeout that applies only during shutdown, for requests such as a job's acknowledgement.
 
-        After a stop, the request gets the rest of the grace period (if finite), but at least
-        ``RELEASE_TIMEOUT_S``. When that time is up, the block raises ``Unreachable``.
+        After a stop, the request gets the rest of the grace period (if finite) or ``RELEASE_TIMEOUT_S``,
+        whichever ends later. Consecutive failing requests share that time. When it is up, the block raises
+        ``Unreachable``.
         """
 
         def get_earliest_deadline() -> float:
@@ -324,9 +325,9 @@ class StoppableActivity:
     ) -> BaseException | None:
         """Run the user's function, and return its error or None, so that a failure never ends the activity.
 
-        If the function is overdue, the error is an ``OverdueReason``, and a coroutine is cancelled. A
-        blocking function is never abandoned: ``on_overdue`` runs in another thread to signal it to return,
-        and this method waits until it does.
+        The caller must log and record the error, which is an ``OverdueReason`` if the function was overdue.
+        An overdue coroutine is cancelled. A blocking function is never abandoned: ``on_overdue`` runs in
+        another thread to signal it to return, and this method waits until it does.
 
         Only exceptions that end the activity are raised: its cancellation, Ctrl-C, ``SystemExit`` in the main
         thread, or a ``TypeError`` if the function returns no awaitable.
@@ -369,7 +370,8 @@ class StoppableActivity:
         """Monitor work that can't be cancelled. An activity runs only one such ``with`` block at a time.
 
         If the work exceeds its time limit or the grace period, its ``overdue_reason`` is set, and
-        ``on_overdue`` is called in another task. A normal exit from the block waits for that call.
+        ``on_overdue`` is called in another task. A normal exit from the block waits for that call. If both
+        arguments are None, no deadline is monitored.
         """
         work = _MonitoredWork(on_overdue, time_limit_s, self._runtime.time())
         if on_overdue is not None or time_limit_s is not None:

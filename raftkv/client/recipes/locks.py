@@ -214,9 +214,9 @@ class BaseLock:
             try:
                 return await self._acquire_with_lease(retry_state, spare, wait_s, timeout)
             except (NoSuchLease, PermissionDenied, CrossShard):
-                # A prompt rejection means that the spare lease is unusable: it was revoked, is used by
-                # another client, or isn't valid for the lock's shard. In that case, try a new lease. A new
-                # lease wouldn't fix an error that arrives later.
+                # A prompt rejection suggests that the spare lease was revoked, is used by another client, or
+                # isn't valid for the lock's shard, so try a new lease. A late error isn't caused by the spare
+                # lease, because the request was accepted and has waited in the queue.
                 was_rejected_promptly = self._executor.runtime.time() - started_at_s <= REUSE_WINDOW_S
                 if not was_rejected_promptly:
                     raise

@@ -41,11 +41,11 @@ def build_register_request(service: Key, document: Mapping[str, Any]) -> Request
 class InstanceRegistrar:
     """Creates an instance's entry in a service's list of instances, and recreates it if necessary.
 
-    An entry goes *missing* if someone removes it, or replaces it by registering the same id. It is then
-    registered again, but only once no other instance has that id.
+    An entry goes *missing* if someone removes it, or replaces it by registering the same id. After a lease
+    renewal has revealed this, the instance is registered again as soon as its id is free.
 
-    This object outlives the instance's leases, so that a replaced instance doesn't overwrite its replacement
-    when it gets a new lease.
+    This object outlives the instance's leases, so that an instance that knows it was replaced doesn't
+    overwrite its replacement when it gets a new lease.
     """
 
     def __init__(self, executor: RequestExecutor, service: str) -> None:

@@ -54,17 +54,17 @@ class EventLoopRuntime:
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         return asyncio.create_task(work)
 
-    def spawn_periodic(self, step: PeriodicStep, initial_delay: StepSchedule) -> asyncio.Task[None]:
-        return self.spawn(self._run_periodic_loop(step, initial_delay, spawned_at=Instant()))
+    def spawn_periodic(self, step: PeriodicStep, first_schedule: StepSchedule) -> asyncio.Task[None]:
+        return self.spawn(self._run_periodic_loop(step, first_schedule, spawned_at=Instant()))
 
     async def _run_periodic_loop(
-        self, step: PeriodicStep, initial_delay: StepSchedule, spawned_at: Instant
+        self, step: PeriodicStep, first_schedule: StepSchedule, spawned_at: Instant
     ) -> None:
-        """Call ``step`` repeatedly. It returns the delay before its next call, or None to finish."""
+        """Call ``step`` repeatedly. It returns the schedule of its next call, or None to finish."""
         # Subtract the elapsed time, because the event loop may have been blocked before this task first ran.
-        await suspend_aware_sleep(self, max(0.0, initial_delay.delay_s - spawned_at.age_s))
-        while (delay := await step()) is not None:
-            await suspend_aware_sleep(self, delay.delay_s)
+        await suspend_aware_sleep(self, max(0.0, first_schedule.delay_s - spawned_at.age_s))
+        while (schedule := await step()) is not None:
+            await suspend_aware_sleep(self, schedule.delay_s)
 
     def current_task(self) -> object:
         return asyncio.current_task()
@@ -80,7 +80,7 @@ class EventLoopRuntime:
         return schedule_callback
 
     def can_handle_signals(self) -> bool:
-        # Only the simulator's event loop has this attribute.
+        # Only simulated event loops have this attribute.
         is_simulated = hasattr(asyncio.get_running_loop(), "client_transport")
         return not is_simulated and threading.current_thread() is threading.main_thread()
 

@@ -49,7 +49,7 @@ class Event(Protocol):
 
 
 class StepSchedule(NamedTuple):
-    """The delay before the next *step* (iteration) of a periodic task. System suspends count toward it.
+    """When to run the next *step* (iteration) of a periodic task. System suspends count toward the delays.
 
     The step is due after ``delay_s``. The other fields matter only to ``ThreadRuntime``, where steps with the
     same ``pool_key`` share a thread pool. A step that still has no thread after ``max_delay_s`` runs in a
@@ -61,7 +61,7 @@ class StepSchedule(NamedTuple):
     pool_key: Hashable
 
 
-# One iteration of a periodic task. Returns the delay before the next step, or None to finish.
+# One iteration of a periodic task. Returns the schedule of the next step, or None to finish.
 PeriodicStep = Callable[[], Coroutine[Any, Any, StepSchedule | None]]
 
 
@@ -95,8 +95,8 @@ class Runtime(Protocol):
     def spawn(self, work: Coroutine[Any, Any, T]) -> Task[T]:
         """Run ``work`` in the background."""
 
-    def spawn_periodic(self, step: PeriodicStep, initial_delay: StepSchedule) -> Task[None]:
-        """Run ``step`` in the background after an initial delay, and after each delay that it returns."""
+    def spawn_periodic(self, step: PeriodicStep, first_schedule: StepSchedule) -> Task[None]:
+        """Run ``step`` in the background on ``first_schedule``, then on each schedule that it returns."""
 
     def current_task(self) -> object:
         """Return an object that identifies the caller's task or thread."""

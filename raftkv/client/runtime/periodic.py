@@ -70,10 +70,10 @@ class PeriodicScheduler:
         """Whether the timer thread is still running although all tasks have finished."""
         return bool(self._timer_tokens) and not self._next_steps and not self._pool_key_by_worker
 
-    def add(self, task: PeriodicTask, delay: StepSchedule) -> None:
-        """Schedule the task's next step after ``delay``. Raises ``RuntimeError`` if no thread can start."""
+    def add(self, task: PeriodicTask, schedule: StepSchedule) -> None:
+        """Schedule the task's next step. Raises ``RuntimeError`` if the timer thread can't start."""
         now_s = time_since_boot_s()
-        step = _ScheduledStep(task, now_s + delay.delay_s, now_s + delay.max_delay_s, delay.pool_key)
+        step = _ScheduledStep(task, now_s + schedule.delay_s, now_s + schedule.max_delay_s, schedule.pool_key)
         self._next_steps[task] = step
         if step.due_at_s < self._next_scan_at_s:
             self._is_early_scan_needed = True
@@ -111,8 +111,7 @@ class PeriodicScheduler:
     async def _wait_for_next_scan(self) -> None:
         """Wait until a step may be due."""
         await self._runtime.sleep(_MIN_SCAN_INTERVAL_S)
-        # Until the next scan time is known, make every ``add`` request an early scan, so that no step is
-        # missed.
+        # Until the next scan time is known, every ``add`` must request an early scan, so no step is missed.
         self._next_scan_at_s, self._is_early_scan_needed = inf, False
         now_s = time_since_boot_s()
 
@@ -124,19 +123,17 @@ class PeriodicScheduler:
         await self._scan_notifier.wait_until(lambda: self._is_early_scan_needed, max(0.0, scan_at_s - now_s))
 
     def _dispatch_due_tasks(self) -> None:
-        """Rebuild ``_due_steps_by_pool``, and start a worker thread for each due step, up to each pool's
-        limit.
-        """
+        """Group the due steps by pool, and start a worker thread for each step, up to its pool's limit."""
         now_s = time_since_boot_s()
         due_steps = [step for step in self._next_steps.copy().values() if step.due_at_s <= now_s]
         due_steps.sort(key=lambda step: (step.overdue_at_s, step.due_at_s), reverse=True)
-        due_by_pool: dict[Hashable, list[_ScheduledStep]] = defaultdict(list)
+        due_steps_by_pool: dict[Hashable, list[_ScheduledStep]] = defaultdict(list)
         for step in due_steps:
             pool_key = _OVERDUE_POOL_KEY if step.overdue_at_s <= now_s else step.pool_key
-            due_by_pool[pool_key].append(step)
-        self._due_steps_by_pool = dict(due_by_pool)
+            due_steps_by_pool[pool_key].append(step)
+        self._due_steps_by_pool = dict(due_steps_by_pool)
         worker_counts = Counter(self._pool_key_by_worker.copy().values())
-        for pool_key, steps in due_by_pool.items():
+        for pool_key, steps in due_steps_by_pool.items():
             free_thread_count = MAX_THREADS_PER_POOL - worker_counts[pool_key]
             for _ in range(min(len(steps), free_thread_count)):
                 self._dispatch_next_task(pool_key)

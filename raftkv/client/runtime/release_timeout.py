@@ -46,7 +46,7 @@ class ShutdownTimeoutPolicy:
 
     def _record_failure(self, timeout_started_at_s: float) -> None:
         """Make the next request continue the failed request's timeout."""
-        # A single assignment, because other threads read both values.
+        # Store both values with no call in between, because other threads read them together.
         self._shared_timeout_started_at_s, self._last_failure_at_s = (
             timeout_started_at_s,
             self._runtime.time(),

@@ -45,7 +45,7 @@ class KeptLease(_LeaseBackedWrapper[AsyncKeptLease]):
     renewal was *sent*. That is never later than its expiry in the cluster, however slow the network is. It is
     also lost as soon as the client switches to a restored or recovered cluster.
 
-    With ``survives_outages``, failed renewals are retried indefinitely, and never cause a loss. The lease may
+    With ``survives_outages``, renewals are retried indefinitely, so an outage causes no loss. The lease may
     then expire in the cluster before this client notices, so don't use it for mutual exclusion.
 
     A C call that holds the GIL blocks renewals, so the TTL must be longer than any such call.
@@ -82,7 +82,7 @@ class KeptLease(_LeaseBackedWrapper[AsyncKeptLease]):
 
     @property
     def why_lost(self) -> str:
-        """If the lease is lost, a description of when and why."""
+        """Why the lease was lost, and when, if that was recorded. Only meaningful if ``lost`` is true."""
         return self._inner.why_lost
 
     check = make_blocking(AsyncKeptLease.check)

@@ -58,7 +58,6 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
         # Handle any undetected fork first, or this new view would later be mistaken for an inherited one.
         reset_if_forked()
         super().__init__(runner, inner)
-        # False once the view is running, and after ``close``.
         self._starts_on_next_use = True
         self._is_closed = False
         _views[id(self)] = self
@@ -68,10 +67,7 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
 
     @property
     def _inner(self) -> AsyncView:
-        """The wrapped ``AsyncView``, after checking whether it must be reset (after a fork) or started.
-
-        The inherited attribute ``_inner_without_fork_check`` is the same object without these checks.
-        """
+        """The wrapped ``AsyncView``, which is first reset after a fork, and started if necessary."""
         reset_if_forked()
         if self._starts_on_next_use:
             self.start()
@@ -153,9 +149,8 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
         self._inner.on_change(callback, time_limit=time_limit)
         _views_with_callbacks[id(self)] = self
 
-        # In uWSGI's master process, which must avoid threads, a view loads its items but defers following
-        # their changes, so no thread runs the callback. Call it here, so that forked workers inherit its
-        # effects.
+        # In uWSGI's master process, which must avoid threads, a view only loads its items, and no thread runs
+        # the callback. Call it here, so that forked workers inherit its effects.
         if self._inner_without_fork_check._is_following_deferred:
             try:
                 callback(self.copy())

@@ -22,8 +22,8 @@ A_co = TypeVar("A_co", covariant=True)
 class BlockingWrapper(Generic[A_co]):
     """Base class for the blocking wrapper of an asynchronous object.
 
-    Starting the object, for example by acquiring a lock or entering a ``with`` block, binds it to the current
-    process. In a forked child, methods that use ``_inner`` then raise ``_fork_error_type``.
+    Starting the object, for example by acquiring a lock, binds it to the current process. In a forked child,
+    methods that use ``_inner`` then raise ``_fork_error_type``. A ``View`` restarts there instead.
     """
 
     _fork_error_type: type[Exception] = RuntimeError
@@ -36,9 +36,7 @@ class BlockingWrapper(Generic[A_co]):
 
     @property
     def _inner(self) -> A_co:
-        """The wrapped object, after a fork check. Use ``_inner_without_fork_check`` only for fork-safe
-        operations.
-        """
+        """The wrapped object, after a fork check. Only fork-safe operations may bypass this property."""
         self._raise_if_forked()
         return self._inner_without_fork_check
 
@@ -113,7 +111,7 @@ def make_blocking(
     Args:
         method: A method of the wrapped object. If it is async, the new method blocks until it finishes.
         convert: Wraps the result in its blocking version, such as an ``AsyncLock`` in a ``Lock``.
-        starts: Whether a call starts the object, which binds it to the calling process.
+        binds_to_process: Whether a call starts the object, which then belongs to the calling process.
     """
     is_coroutine = inspect.iscoroutinefunction(method)
 
@@ -124,8 +122,7 @@ def make_blocking(
         try:
             result = method(self._inner, *args, **kwargs)
         except TypeError as error:
-            # Python's message for invalid arguments names the async class. Name the class that the caller
-            # used instead.
+            # Python's message for invalid arguments names the async class, which the caller never saw.
             async_name = f"{method.__qualname__}()"
             blocking_name = f"{type(self).__name__}.{method.__name__}()"
             if str(error).startswith(async_name):

@@ -39,8 +39,7 @@ class Action(StrEnum):
 
 KEY_ACTIONS = (Action.READ, Action.WRITE, Action.WATCH)
 
-# Matches the prefix that all keys of one *recipe* (a queue, a barrier, etc.) share, such as
-# ``queues/{NAME}/``.
+# Matches the common key prefix of one *recipe* (a queue, a barrier, etc.), such as ``queues/{NAME}/``.
 _RECIPE_PREFIX_RE = re.compile(rb"(?:barriers|partitions|queues|rate-limiters|schedules)/\{[^{}]+\}/")
 
 

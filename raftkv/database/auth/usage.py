@@ -13,7 +13,7 @@ from typing import NamedTuple
 from raftkv.errors import UserLimitExceeded
 from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota, format_share_exhausted_message
 
-# If ``UserLimits.watches`` is set, it also limits each kind of etcd streaming call, with this many to spare.
+# For each kind of etcd streaming call, a user may open this many more streams than ``UserLimits.watches``.
 _SPARE_STREAMS = 8
 
 

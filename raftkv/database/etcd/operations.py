@@ -157,8 +157,7 @@ class EtcdOperations:
     async def read_range(self, query: EtcdRange, memory: RowMemoryTracker | None = None) -> EtcdResult:
         """Read a range from the local state, which may be stale; see ``Database.wait_until_fresh``.
 
-        With ``memory``, the result counts against the node's buffer limit: its estimated size is reserved
-        first, and each page is then charged as it is read.
+        With ``memory``, the result counts against the node's buffer limit.
         """
         # Fast path for a single key. It copies the value, which is allowed only while the response is small.
         if (
@@ -219,7 +218,10 @@ class EtcdOperations:
         return await evaluate(txn)
 
     async def _evaluate_compare(self, compare: Compare, revision: int, slicer: TimeSlicer) -> bool:
-        """Return whether every key in the comparison's range satisfies it as of ``revision``."""
+        """Evaluate ``compare`` as of ``revision``, while the store may keep changing.
+
+        The result must match that of the state machine's ``range_satisfies_comparison``.
+        """
         end: bytes | None
         if compare.end is None:
             end = compare.key + b"\0"  # a single key
@@ -249,9 +251,7 @@ class EtcdOperations:
         )
 
     def get_changes_at_compact_revision(self, start: bytes, end: bytes | None) -> list[Change] | None:
-        """Return a range's changes at ``last_requested_compact_revision``, or None if this node doesn't have
-        them.
-        """
+        """Return a range's changes at ``last_requested_compact_revision``, or None if not in memory."""
         if self._session is not None:
             self._session.require_range(Action.WATCH, start, end)
         history = self._machine.store.history

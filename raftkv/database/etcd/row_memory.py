@@ -37,9 +37,9 @@ class RowMemoryTracker:
     for the memory that it actually holds:
 
     - The first rows, up to about ``LARGE_PAYLOAD_BYTES``, are copied by encoding them, and count in full.
-    - Later rows are shared with the store or its history, so only the references to them count.
-    - A row that is overwritten and compacted is kept alive only by the response. A background task charges
-      such rows in full, and aborts the request if they don't fit.
+    - A later row costs only a reference, as long as the store or its in-memory history has the same row.
+    - Any other row counts in full. A background task recounts the rows, since they may be overwritten and
+      compacted, and aborts the request if they no longer fit.
     """
 
     __slots__ = (

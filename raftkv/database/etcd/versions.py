@@ -3,8 +3,8 @@
 etcd keeps each key's row (value and metadata) as of the last compaction, and every later change. For example,
 if a key was written at revisions 3, 7 and 12, and the store was compacted at 10, versions 7 and 12 remain.
 
-Versions are ordered by revision, then by sub-revision. Internal keys (below ``FIRST_CLIENT_KEY``) are
-omitted.
+Versions are ordered by revision, then by *sub-revision*, a change's position within its revision. Internal
+keys (below ``FIRST_CLIENT_KEY``) are omitted.
 """
 
 from __future__ import annotations
@@ -125,7 +125,8 @@ class MvccSnapshot:
     ) -> Iterator[tuple[int, int, bytes, bytes | None]]:
         """Yield (revision, sub-revision, client key, row) up to ``revision``. A deletion's row is None.
 
-        With ``omit_replaced``, a row from before the compaction must still be current at ``revision``.
+        ``omit_replaced`` skips the rows from before the compaction that are no longer current at
+        ``revision``.
         """
         previous_revision = 0
         sub_revision = 0

@@ -53,7 +53,7 @@ class KeyStatesOverTime(NamedTuple):
 class KeyVersion(NamedTuple):
     """A version of a key.
 
-    ``item`` is None for a deletion. ``record`` is None if the change is older than the history.
+    ``item`` is None for a deletion. ``record`` is None if the history doesn't have the change.
     """
 
     revision: int
@@ -89,7 +89,8 @@ def merge_key_states(
 ) -> tuple[list[KeyStatesOverTime], bytes | None]:
     """Merge the key states in the part of a range that all ``pages`` cover.
 
-    Return the states in key order, and the key at which the range continues (None at its end).
+    Return the states in key order (descending with ``reverse``), and the key at which the range continues
+    (None at its end).
     """
     current_rows = {key: row for page in pages for key, row in page.current_rows}
     past_ranges = _merge_historical_ranges(pages)
@@ -102,8 +103,8 @@ def merge_key_states(
     for past_range in past_ranges:
         keys.update(past_range.changes, past_range.unavailable_keys)
 
-    # A gap hides which keys existed, so one key stands for it. For example, if the history under "logs/" was
-    # evicted, the result has the unavailable key "logs/", and no other key with that prefix.
+    # A gap hides which keys existed, so a placeholder key stands for it. For example, if the history under
+    # "logs/" was evicted, the unavailable key "logs/" replaces the keys with that prefix.
     for prefix in evicted_prefixes:
         keys = {key for key in keys if not prefix.contains_key(key)}
     lowest_key = next_page_key if reverse and next_page_key is not None else start

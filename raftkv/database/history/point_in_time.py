@@ -24,7 +24,7 @@ _REVISION_RE = re.compile(r"[0-9]{1,18}")
 
 Revision = Annotated[int, Meta(ge=0, lt=MAX_REVISION)]
 _Milliseconds = Annotated[int, Meta(ge=0, lt=2 * _MAX_AGE_MS)]
-# The time recorded with a group's changes. It never decreases, even if the wall clocks are set back.
+# A history time, as recorded with a group's changes. It never decreases, even if the clocks are set back.
 _MonotonicMilliseconds = Annotated[int, Meta(ge=0, lt=1 << 62)]
 
 
@@ -93,7 +93,8 @@ class PointInTime(Struct, frozen=True, array_like=True):
     def to_absolute_time(self, now_ms: int) -> PointInTime:
         """Return this point in time with its age converted to a timestamp.
 
-        Raises ``BadRequest`` for a time in the future, which usually comes from a wrong time zone.
+        Raises ``BadRequest`` for an unpinned time more than ``_MAX_CLOCK_SKEW_MS`` in the future, which
+        usually comes from a wrong time zone.
         """
         if self.age_ms is not None and self.wall_ms is None:
             return PointInTime(wall_ms=max(0, now_ms - self.age_ms), age_ms=self.age_ms)

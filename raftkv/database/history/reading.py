@@ -39,7 +39,7 @@ _PAGE_WITHOUT_CHANGES = HistoricalRangePage(records=[], unavailable_keys=[], nex
 
 
 class _GroupRemovalPosition(NamedTuple):
-    """The point in the history of the home (coordinating) group at which another group was removed."""
+    """The point in the home (coordinating) group's history at which a group was removed or replaced."""
 
     revision: int
     history_time_ms: int
@@ -80,8 +80,8 @@ class HistoryPage(Struct):
     revisions: list[int]
     # The current (key, row) pairs of the shards that this group serves.
     current_rows: list[tuple[bytes, bytes]] = field(name="rows")
-    # For each point in time, a page with the former rows of the keys that have changed since. In a query for
-    # deleted keys, a single page with the last deletions.
+    # For each point in time, a page with the past rows of the keys that have changed since. In a query for
+    # deleted keys, a single page with the last deletions, whose timestamps are in wall-clock time.
     past_ranges: list[HistoricalRangePage] = field(name="formers")
     # The key at which the next page continues, or None on the last page. ``current_rows`` and ``past_ranges``
     # are complete up to this key, and may extend beyond it.
@@ -91,9 +91,7 @@ class HistoryPage(Struct):
 
 
 class KeyChangesQuery(Struct, frozen=True, tag="key"):
-    """A query for a key's latest changes up to the revision ``until_revision`` (None for the current
-    revision).
-    """
+    """A query for a key's latest changes up to ``until_revision`` (None for the current revision)."""
 
     key: bytes
     until_revision: Revision | None = field(name="until")
@@ -101,7 +99,7 @@ class KeyChangesQuery(Struct, frozen=True, tag="key"):
 
 
 class KeyChanges(Struct):
-    """One group's changes to a key, newest first.
+    """One group's changes to a key, newest first, with timestamps in wall-clock time.
 
     If ``has_more``, there are at least two ``records``, as the first may repeat the previous page's last.
     """
@@ -122,8 +120,9 @@ class HistoryReader:
     """Reads the local group's part of the history.
 
     Current rows are read before the archive, so that if a key changes in between, the archive has its
-    previous row. A result never reveals a key outside the queried range, which may be all that the user may
-    read.
+    previous row. A ``changed_only`` query may first ask the archive which keys have changed.
+
+    A result never reveals a key outside the queried range, which may be all that the user may read.
 
     The methods raise ``RevisionCompacted`` if the history doesn't reach back far enough, and ``TimedOut`` if
     the deadline passes.
@@ -147,13 +146,16 @@ class HistoryReader:
 
     @property
     def _group_removed_at_ms(self) -> int:
-        """The wall-clock time at which a group was last removed, or 0 if none was."""
+        """The wall-clock time at which a group was last removed or replaced, or 0 if none was."""
         table = self._shard_locator.table
         return 0 if table is None else table.last_group_removal_wall_ms
 
     @property
     def _last_group_removal(self) -> _GroupRemovalPosition | None:
-        """The last removal of a group within the local history. Always None outside the home group."""
+        """The last removal or replacement of a group, if it is within the local history.
+
+        None outside the home group, because other groups can't compare their positions with it.
+        """
         table = self._shard_locator.table
         if table is None or not self._shard_locator.is_home_cluster:
             return None
@@ -472,7 +474,7 @@ class HistoryReader:
 
 
 def _shard_of_range_or_zero(start: bytes, end: bytes | None) -> int:
-    """Return a range's shard. Internal keys have none, and count as shard 0. Raises ``CrossShardError``."""
+    """Return a range's shard, or 0 if its keys belong to no shard. Raises ``CrossShardError``."""
     return shard_of_range(start, end) or 0
 
 

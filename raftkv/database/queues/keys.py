@@ -17,8 +17,8 @@
 A job has one key in ``ids/`` and one in ``jobs/``, plus its claim while it runs. The number of running jobs
 can therefore be derived from the key counts of these ranges.
 
-POSITION is a 17-digit number that sorts the jobs by priority, and then by due time. Each non-zero priority
-has its own range of positions, called a band:
+POSITION is a 17-digit number that groups the jobs by priority, and sorts each group by due time. Each
+non-zero priority has its own range of positions, called a band:
 
 | jobs, in key order | position |
 |---|---|
@@ -26,7 +26,7 @@ has its own range of positions, called a band:
 | priorities -1 to -100, in bands 100 to 199 | the same |
 | priority 0, and delayed jobs of any priority | the due time in Unix µs |
 
-Once a delayed job is due, it is promoted to its band.
+A delayed job with a non-zero priority is promoted to its band after it becomes due.
 """
 
 from __future__ import annotations

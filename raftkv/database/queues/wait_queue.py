@@ -1,7 +1,8 @@
 """Long polling for jobs: workers' requests wait here, without any writes, until they can claim a job.
 
-To avoid a thundering herd, only the first waiter watches the stored jobs. When one is available, that waiter
-leaves to claim it. The next waiter takes over, and waits until there are more jobs than in-flight claims.
+Only the first waiter watches the stored jobs. When one is available, that waiter leaves to claim it. The next
+waiter takes over, and waits until there are more jobs than in-flight claims. A job thus triggers one claim
+per node, however many workers are waiting.
 """
 
 from __future__ import annotations
@@ -94,7 +95,8 @@ class WorkerWaitQueue:
             waiter.incoming_job_bytes = size_bytes
             waiter.wakeup.set()
 
-        # Let the waiters start their claims before the node batches its pending proposals into an entry.
+        # In the next iteration of the event loop, the waiters create their claim tasks, and the caller
+        # proposes its jobs. Those tasks then run before the node batches its pending proposals into an entry.
         await asyncio.sleep(0)
 
     async def enqueue_and_wait(

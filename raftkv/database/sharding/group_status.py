@@ -48,7 +48,7 @@ class GroupStateReport(NamedTuple):
 
 
 def background_rpc_deadline() -> float:
-    """Return the deadline for a background RPC between groups, which no client is waiting for."""
+    """Return the deadline for an RPC between groups that isn't bound to a client request's timeout."""
     return asyncio.get_running_loop().time() + _RPC_TIMEOUT_S
 
 
@@ -165,8 +165,8 @@ async def try_confirm_waiting_groups(
     Return the names of the unresponsive groups that block the confirmation. Even if there are none, a
     concurrent change may leave a group unconfirmed until the next call.
     """
-    # The table must be read after the reports were fetched. A waiting group's report can't become outdated in
-    # between, because a group neither gains nor loses a shard while it isn't a member.
+    # The table must be read after the reports were fetched. A waiting group's shards can't change in between,
+    # because a group neither gains nor loses a shard while it isn't a member.
     table = await _read_current_table(update_table, deadline)
     # Ignore reports from clusters other than those that the table now lists.
     reports = {

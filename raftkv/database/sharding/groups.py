@@ -100,9 +100,9 @@ class ShardAdminHost(Protocol):
 class GroupRpcHandler:
     """Serves RPCs for the local group. Invoke them through ``call``, which adds a read barrier if needed."""
 
-    def __init__(self, host: ShardAdminHost, machine: KvMachine, change_table: TableUpdater) -> None:
+    def __init__(self, host: ShardAdminHost, machine: KvMachine, update_table: TableUpdater) -> None:
         self._host = host
-        self._update_table = change_table
+        self._update_table = update_table
         self._machine = machine
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
@@ -149,7 +149,7 @@ class GroupRpcHandler:
         return not self._machine.leases.list_page(after=before_first_lease_id, limit=1)
 
     async def apply_steps(
-        self, home_incarnation: str, encoded_steps: Sequence[bytes], /, *, deadline: float
+        self, home_cluster_id: str, encoded_steps: Sequence[bytes], /, *, deadline: float
     ) -> list[str]:
         """Apply sharding steps that the home cluster has sent.
 
@@ -160,7 +160,7 @@ class GroupRpcHandler:
         if import_bytes := sum(step.added_bytes for step in steps if isinstance(step, ImportShardChunk)):
             await self._host.admit_shard_import(import_bytes, deadline)
         proposals = [
-            self._host.node_interface.propose(encode(ShardingCommand(home_incarnation, step)), deadline)
+            self._host.node_interface.propose(encode(ShardingCommand(home_cluster_id, step)), deadline)
             for step in steps
         ]
         results = await asyncio.gather(*proposals, return_exceptions=True)
@@ -199,7 +199,7 @@ class GroupRpcHandler:
 
     async def freeze_shards(
         self,
-        home_incarnation: str,
+        home_cluster_id: str,
         shard_epochs: Sequence[tuple[int, int]],
         since: Sequence[int],
         copy_started_at_ms: int,
@@ -210,11 +210,12 @@ class GroupRpcHandler:
         """Stop serving the shards in ``shard_epochs``, a list of (shard, sequence number of its move).
 
         To save round trips, return the first results of ``read_changes`` (from the cursor ``since``) and of
-        ``read_shard_metadata``. Raises ``InvalidMoveStep`` if another group might be serving one of the
-        shards.
+        ``read_shard_metadata``.
+
+        Raises ``InvalidMoveStep`` if another group might be serving one of the shards.
         """
         await self.apply_steps(
-            home_incarnation,
+            home_cluster_id,
             [encode(FreezeShard(*shard_epoch)) for shard_epoch in shard_epochs],
             deadline=deadline,
         )
@@ -242,7 +243,7 @@ class GroupRpcHandler:
     async def list_leftover_keys(
         self, shards: Sequence[int], after: bytes, /, *, deadline: float
     ) -> tuple[dict[int, list[bytes]], bytes | None]:
-        """Return a page of the keys still stored for ``shards``, which have left this group, by shard.
+        """Return a page of the keys that finished or aborted moves of ``shards`` left behind, by shard.
 
         Also return the next page's cursor, or None on the last page.
         """
@@ -306,7 +307,11 @@ class GroupRpcHandler:
     async def _try_write_copies(
         self, table: ShardOwnerTable, account_changes: Iterable[Put | Delete], deadline: float
     ) -> bool:
-        """Write the account changes in batches, then the table. Return False if another writer intervenes."""
+        """Write the account changes in batches, then the table. Return False if another writer intervenes.
+
+        Each command applies only if the table and accounts are as the previous command left them, so that two
+        copies that arrive concurrently aren't mixed.
+        """
         store = self._machine.store
         expected_revisions = {
             key: store.get_mod_revision(key) for key in (OWNER_TABLE_KEY, CHANGE_MARKER_KEY)
@@ -339,29 +344,26 @@ class GroupRpcHandler:
         )
         return table if is_current else None
 
-    async def fence_cluster(self, incarnation: str, /, *, deadline: float) -> None:
-        """Permanently stop serving if ``incarnation``, the id of a replaced cluster, is this cluster's id."""
-        if incarnation == self._host.node_interface.cluster_id:
+    async def fence_cluster(self, replaced_cluster_id: str, /, *, deadline: float) -> None:
+        """Permanently stop serving if ``replaced_cluster_id`` is this cluster's id."""
+        if replaced_cluster_id == self._host.node_interface.cluster_id:
             # Any cluster may send a ``FenceGroup`` step, so the home cluster's id is left empty.
             await self.apply_steps("", [encode(FenceGroup())], deadline=deadline)
             logger.error("Group was replaced by a restored one, and no longer serves clients. Stop its nodes")
 
     async def announce_group(
-        self, incarnation: str, home_incarnation: str, urls: Sequence[str], /, *, deadline: float
+        self, cluster_id: str, home_cluster_id: str, urls: Sequence[str], /, *, deadline: float
     ) -> GroupMembershipStatus:
-        """Handle another group's periodic report, and return that group's status.
-
-        The group sends its own cluster id, that of its home cluster, and its addresses.
-        """
+        """Handle another group's periodic announcement of its ids and addresses, and return its status."""
         sharding = self._host.sharding
         table = self._get_home_table_copy()
 
         # Any group can tell from its copy of the table that the sender was replaced by a restored cluster.
-        if table is not None and not table.find_group_name(incarnation):
-            was_replaced = incarnation in table.fenced_cluster_ids
+        if table is not None and not table.find_group_name(cluster_id):
+            was_replaced = cluster_id in table.fenced_cluster_ids
             # An unknown group that follows a replaced home cluster was added after the backups from which the
             # store was restored, so other groups now own its shards.
-            follows_replaced_home = home_incarnation in table.fenced_cluster_ids
+            follows_replaced_home = home_cluster_id in table.fenced_cluster_ids
             if was_replaced or follows_replaced_home:
                 return GroupMembershipStatus.REPLACED
         sharding.require_store_membership()
@@ -369,9 +371,9 @@ class GroupRpcHandler:
         # Only the home cluster can tell that the sender was removed, and only it records addresses.
         if table is None or not sharding.is_home_cluster:
             return GroupMembershipStatus.MEMBER
-        if table.find_group_name(incarnation) is None:
+        if table.find_group_name(cluster_id) is None:
             return GroupMembershipStatus.REMOVED
-        await self._update_table(lambda current: current.with_group_urls(incarnation, urls), deadline)
+        await self._update_table(lambda current: current.with_group_urls(cluster_id, urls), deadline)
         return GroupMembershipStatus.MEMBER
 
 
@@ -395,6 +397,7 @@ _RPC_METHODS: dict[str, Callable[..., Awaitable[Any]]] = {
     "fence": GroupRpcHandler.fence_cluster,
 }
 _WIRE_NAMES = {method: name for name, method in _RPC_METHODS.items()}
+# These need no read barrier, because they go through the log.
 _METHODS_ORDERED_BY_LOG = (GroupRpcHandler.apply_steps, GroupRpcHandler.freeze_shards)
 
 

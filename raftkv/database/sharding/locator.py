@@ -100,7 +100,7 @@ class ShardVisibility(NamedTuple):
 
     # One byte per shard, which is non-zero if this group serves the shard. Empty if the store isn't sharded.
     served_shard_flags: bytes
-    # Whether the group stores keys that it doesn't serve; see ``make_hidden_key_filter``.
+    # Whether the group may store keys that it doesn't serve; see ``make_hidden_key_filter``.
     has_hidden_keys: bool
 
 
@@ -148,7 +148,7 @@ class ShardLocator:
         self._kv_store = machine.store
         # Returns a client for each group, by name. Until the node's ``Database`` sets it, there are none.
         self.get_group_clients: Callable[[], Mapping[str, _GroupStateClient]] = lambda: {}
-        # The row (the stored value and metadata) from which the cached ``_cached_table`` was decoded.
+        # The row (the stored value and metadata) from which ``_cached_table`` was decoded.
         self._cached_table_row: bytes | None = None
         self._cached_table: ShardOwnerTable | None = None
         self.load_tracker = ShardLoadTracker(machine.store)
@@ -271,7 +271,7 @@ class ShardLocator:
         self.load_tracker.request_counts[shard] += 1
 
     def needs_cross_shard_read(self, start: bytes, end: bytes | None) -> bool:
-        """Return whether a key range spans several shards, and therefore possibly several groups.
+        """Return whether the store is sharded and a key range may span several shards, and thus groups.
 
         Raises ``ShardMoved`` if the range is within a single shard that this group doesn't serve.
         """
@@ -284,9 +284,9 @@ class ShardLocator:
         return False
 
     def require_local_range(self, start: bytes, end: bytes | None) -> int | None:
-        """Check that this group serves a range, and return its shard (None if it has none).
+        """Check that this group serves a range. Return its shard, or None if it has none.
 
-        Raises ``CrossShard`` if the range spans several shards.
+        Raises ``CrossShard`` if the range may span several shards.
         """
         shard = None if self.local_shard_state is None else _require_single_shard(start, end)
         self.require_local_shard(shard)
@@ -322,7 +322,7 @@ class ShardLocator:
         return shard
 
     def _record_batch_load(self, shard_state: GroupShardState, commands: Sequence[BatchableCommand]) -> None:
-        """Count all of a batch's commands in the load of the first command's shard."""
+        """Count a batch's commands in the load of the first one's shard, which they normally all share."""
         if not commands:
             return
         # Load statistics are best effort. An invalid command is rejected later, when it is applied.
@@ -370,14 +370,20 @@ class ShardLocator:
         return local_revision
 
     def shard_arrival_revision(self, start: bytes, end: bytes | None) -> int:
-        """Return the revision at which a range's shard arrived in this group, or 0 if it was always here."""
+        """Return the revision at which a range's shard arrived in this group, or 0 if it was always here.
+
+        The confirmation of a restored group counts as an arrival.
+        """
         if self.local_shard_state is None:
             return 0
         shard = _require_single_shard(start, end)
         return 0 if shard is None else self.local_shard_state.local_shards[shard].arrival_revision
 
     def make_ownership_check(self, start: bytes, end: bytes | None) -> Callable[[], None]:
-        """Return a check that raises ``ShardMoved`` once the range's shard has left, even if it is back."""
+        """Return a check that raises ``ShardMoved`` once the range's shard has left, even if it is back.
+
+        In an unsharded store, the check raises once the store becomes sharded.
+        """
         if self.local_shard_state is None:
             return self._require_unsharded
         shard = _require_single_shard(start, end)
@@ -409,7 +415,7 @@ class ShardLocator:
     def make_hidden_key_filter(self) -> Callable[[bytes], bool] | None:
         """Return a predicate for the keys that this group stores but doesn't serve, due to a shard move.
 
-        Return None if there are no such keys.
+        Return None if there can be no such keys.
         """
         shard_state = self.local_shard_state
         if shard_state is None or not _may_have_hidden_keys(shard_state):
@@ -433,7 +439,7 @@ def _may_have_hidden_keys(shard_state: GroupShardState) -> bool:
 
 
 def _require_single_shard(start: bytes, end: bytes | None) -> int | None:
-    """Return the range's shard. Raises ``CrossShard`` if the range spans several shards."""
+    """Return the range's shard. Raises ``CrossShard`` if the range may span several shards."""
     try:
         return shard_of_range(start, end)
     except CrossShardError as error:

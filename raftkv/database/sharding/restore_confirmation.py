@@ -48,7 +48,7 @@ GroupConnector = Callable[[Sequence[str], GroupIdentity | None], GroupClient]
 
 _Urls = tuple[str, ...]
 
-# The ``membership.home_cluster_id`` of a restored group.
+# The ``membership.home_cluster_id`` of a restored group that isn't attached to a home cluster yet.
 _NO_HOME_CLUSTER = ""
 
 # The fraction of the remaining time allowed for calls to clusters that may no longer exist.
@@ -431,7 +431,7 @@ class RestoreConfirmer:
     ) -> None:
         """Fence the replaced clusters that respond, so that they permanently stop serving.
 
-        The others learn that they were replaced when they next report to a group that has the new table.
+        The others find out when they next announce their addresses to a group that has the new table.
         """
         probe_deadline = _compute_probe_deadline(deadline)
         old_identities = {
@@ -469,7 +469,7 @@ def _collect_other_group_urls(
 def _find_incomplete_shards(
     table: ShardOwnerTable, reports: Mapping[str, GroupStateReport], restored_groups: Sequence[str]
 ) -> list[int]:
-    """Return the shards whose owner was restored from a backup that lacks their data."""
+    """Return the shards whose owner is one of ``restored_groups``, and lacks their data."""
     shards_by_group = {
         name: report.shard_state.local_shards for name, report in reports.items() if name in restored_groups
     }

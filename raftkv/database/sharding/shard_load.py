@@ -76,7 +76,7 @@ class ShardLoadTracker:
             # ``next_start`` stays None if the batch is empty, which ends the scan.
             start, next_start = next_start, None
             for key, row in islice(self._store.iter_rows(start, None), _SCAN_BATCH_KEYS):
-                # ``row`` is the stored value and metadata. Some internal keys are in no shard.
+                # ``row`` is the stored value and metadata.
                 shard = shard_of_stored_key(key)
                 if shard is not None:
                     key_counts[shard] += 1

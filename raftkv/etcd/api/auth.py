@@ -2,9 +2,11 @@
 
 etcd's READ permission maps to the actions ``read`` and ``watch``, and its root role maps to ``admin``.
 
-``call.database`` checks the caller's permissions, and ``call.context.database`` doesn't. Merely accessing
-``call.database.accounts`` requires an administrator, so some handlers do that before they validate the
-request. Most error messages are copied from etcd, because clients identify errors by their text.
+``call.database`` checks an authenticated caller's permissions, and ``call.context.database`` doesn't. Merely
+accessing ``call.database.accounts`` checks that such a caller is an administrator, so some handlers do that
+before they validate the request.
+
+Most error messages are copied from etcd, because clients identify errors by their text.
 """
 
 from __future__ import annotations

@@ -52,7 +52,10 @@ class AuthorityHeaderRewriter:
         self._encoder = hpack.Encoder()
 
     def feed(self, data: bytes) -> bytes:
-        """Consume ``data``, and return the bytes ready for nghttp2. Raises ValueError for invalid HTTP/2."""
+        """Consume ``data``, and return the bytes ready for nghttp2.
+
+        Raises ValueError if a header block is too long, or can't be decoded.
+        """
         buffer = self._buffer
         output = bytearray()
         buffer += data

@@ -8,9 +8,9 @@ The same handler serves both JSON and gRPC. It is registered with a decorator::
 A client-streaming handler gets no ``request`` argument, and calls ``receive`` instead. A server-streaming
 handler calls ``send``, and returns None.
 
-All requests and responses on a node share one memory budget (``--max-buffer-bytes``). A handler first
-reserves an estimate from ``call.memory``, and later charges what its response really uses. If the reservation
-raises ``MemoryUnavailableError``, the server retries the handler later.
+A node's requests and responses share one memory budget (``--max-buffer-bytes``). A handler can reserve an
+estimate from ``call.memory``, and later charge what its response really uses. If the reservation raises
+``MemoryUnavailableError``, the server waits for the memory, and runs the handler again.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ _SLOW_READER_RESPONSE_BYTES = 4 << 10
 PART_BYTES = 512 << 10
 # How much of a stream's output a transport buffers before the handler has to wait.
 OUTPUT_BUFFER_BYTES = 64 << 10
-# A large message keeps its encoded chunks in memory until it has reached an eighth of the memory budget.
+# A large message keeps its encoded chunks in memory up to an eighth of the memory budget.
 _CHUNK_BUDGET_DIVISOR = 8
 
 # As in etcd, a node counts as leaderless after this long without a leader.
@@ -86,6 +86,7 @@ class RpcMethod:
     response_type: Descriptor
     client_streaming: bool
     server_streaming: bool
+    # Changes no client data.
     is_read: bool = False
     allows_anonymous: bool = False
     # Reports the state of the node or its cluster, even without a quorum.
@@ -96,7 +97,7 @@ class RpcMethod:
     is_probe: bool = False
     # For long-running methods only. The handler must call ``release_request_memory`` before it waits.
     has_large_request: bool = False
-    # Whether the requests are exempt from the memory budget, and limited to ``max_stream_message_bytes``.
+    # Whether incoming requests skip the budget check. ``max_stream_message_bytes`` keeps them small.
     is_request_exempt_from_budget: bool = field(init=False)
     # The call type, named as in Go's gRPC metrics.
     grpc_type: str = field(init=False)
@@ -185,10 +186,8 @@ class EtcdCall:
     Three parties use a call:
 
     - The transport delivers requests with ``feed_request`` and ``feed_eof``, and implements
-      ``write_message_part``
-      and ``finish``.
-    - The server authenticates the call, runs its handler, records it in the audit log, and releases its
-      memory.
+      ``write_message_part`` and ``finish``.
+    - The server authenticates the call, runs its handler, audits it, and releases its memory.
     - The handler accesses the store through ``database``, and streams with ``receive`` and ``send``.
     """
 
@@ -227,7 +226,8 @@ class EtcdCall:
     started_at_s = 0.0
     # When the credentials were checked (``perf_counter``); 0 if the call needs none.
     admitted_at_s = 0.0
-    # Set by ``read_batcher`` once it has awaited a linearizable read's barrier on behalf of this call.
+    # A completed read barrier, set by ``read_batcher``. It was requested after this call arrived, as a
+    # linearizable read requires.
     shared_read_barrier: asyncio.Future[None] | None = None
     # The database with the permissions of the call's user. Unset until the user is known.
     database: Database
@@ -296,7 +296,7 @@ class EtcdCall:
     def record_audit_and_stats(self, error: GrpcError | None = None) -> None:
         """Record the call in the audit log, if enabled, and in ``RequestStats``, if sampled. Skip probes.
 
-        Also clear ``operation`` and ``audit_query``, for a stream's next request.
+        Also clear ``audit_operation`` and ``audit_query``, for a stream's next request.
         """
         audit_log = self.context.audit_log
         stats = self.context.request_metrics.stats
@@ -350,8 +350,8 @@ class EtcdCall:
 
     def needs_account_lookup(self) -> bool:
         """Return whether this node's accounts must be up to date before the credentials are checked."""
-        # A call that accesses data always waits for up-to-date accounts, regardless of its token, so that it
-        # never reads from a partly applied log.
+        # A call that accesses data needs up-to-date accounts regardless of its token, so that it never reads
+        # from a partly applied log.
         if not self.method.reports_status:
             return True
         return self.context.authenticator.etcd_call_needs_account_lookup(
@@ -423,7 +423,7 @@ class EtcdCall:
         return self._waiter
 
     async def receive_batch(self, max_count: int) -> list[Message]:
-        """Wait for requests, and return as many as the rate limit allows, or [] at the end of the stream."""
+        """Wait for requests, and return up to ``max_count`` within the rate limit. [] means end of stream."""
         while True:
             available_count = min(max_count, len(self.queued_requests))
             admitted_count = self.admit_within_rate_limit(available_count)
@@ -438,8 +438,7 @@ class EtcdCall:
         while not (self.queued_requests or self.is_half_closed):
             await self.wait_until_woken()
         if self.uses_compression:
-            # Decompressing even a few bytes can take milliseconds, and thousands of calls can arrive
-            # together.
+            # Decompressing a few bytes can take milliseconds, and thousands of calls can arrive together.
             await wait_for_time_slice()
         return self.pop_request() if self.queued_requests else None
 
@@ -681,10 +680,9 @@ class EtcdCall:
     # -- output, implemented by each transport -------------------------------------------------------------
 
     async def write_message_part(self, chunks: list[bytes], remaining_bytes: int) -> None:
-        """Write the next part of a message, after which ``remaining_bytes`` of the message remain.
+        """Write the next part of a message. ``remaining_bytes`` is the size of the rest of the message.
 
-        An implementation sets ``has_partly_sent_message``, and returns when the client has read nearly
-        everything.
+        Set ``has_partly_sent_message``, and return when the client has read nearly everything.
         """
         raise NotImplementedError
 

@@ -168,7 +168,8 @@ class _HttpCall(EtcdCall):
         call_task = asyncio.current_task()
         connection.may_stall_indefinitely = self.method.is_long_running
         if self.method.is_long_running or self.method.server_streaming:
-            # Cancel the call when the client disconnects or the node shuts down, or now if it already has.
+            # Cancel the call when the client disconnects. If the client is already gone, or the node is
+            # shutting down, cancel it now.
             connection.tasks_to_cancel_on_disconnect.add(call_task)
             if connection.is_abandoned:
                 self.abort(GrpcError(StatusCode.CANCELED, "context canceled"))

@@ -54,7 +54,7 @@ _INPUT_CHUNK_BYTES = 4 << 10
 # Maximum number of bytes to write per event loop iteration.
 _MAX_FLUSH_BYTES = 1 << 20
 
-# The memory that a call is assumed to use. Messages up to this size aren't charged individually.
+# The memory that a call is assumed to use, including a small request and response.
 _BASE_CALL_BYTES = 4 << 10
 
 # Concurrent calls per connection that are accepted even if the memory budget is exhausted, provided that the
@@ -74,8 +74,8 @@ _HTTP2_CONFIGURATION = ngh2.Configuration(
 class GrpcConnection(asyncio.Protocol):
     """One gRPC client's HTTP/2 connection. Implements ``connection_limits.ManagedConnection``.
 
-    ``client`` is the client's address. As in etcd, a connection may stay idle indefinitely, unless its slot
-    is needed for other clients (``ConnectionRegistry.evict_idle_connections``).
+    As in etcd, a connection may stay idle indefinitely, unless its slot is needed for other clients
+    (``ConnectionRegistry.evict_idle_connections``).
     """
 
     # Required by ``ManagedConnection``. These two are only ever true for HTTP/1.
@@ -84,8 +84,8 @@ class GrpcConnection(asyncio.Protocol):
     # Set by the registry if the node requires a client certificate, and the client has presented none.
     lacks_certificate = False
 
-    def __init__(self, server: EtcdServer, registry: ConnectionRegistry, client: str) -> None:
-        self.client_address = client
+    def __init__(self, server: EtcdServer, registry: ConnectionRegistry, client_address: str) -> None:
+        self.client_address = client_address
         self.transport: Any = None
         # The response bytes that the client hasn't read yet. Set by the registry.
         self.unread_bytes = 0
@@ -156,7 +156,8 @@ class GrpcConnection(asyncio.Protocol):
                 break
             self._handle_events()
 
-            # Flush only to wake blocked calls, to send pending frames, or to close a finished session.
+            # Most requests need nothing sent before their response. Flush only to wake blocked calls, to send
+            # pending frames, or to close a finished session.
             if self.blocked_calls or self.http2.want_write or not self.http2.want_read:
                 self.flush_soon()
             if self._receive_buffer and slicer.should_yield:
@@ -308,7 +309,7 @@ class GrpcConnection(asyncio.Protocol):
 
 
 class _GzippedRequest(bytes):
-    """A request that is still compressed, because decompression waits until the client is authenticated."""
+    """A request that stays compressed until it is dequeued, which is after the credentials check."""
 
 
 class _GrpcCall(EtcdCall):
@@ -365,7 +366,7 @@ class _GrpcCall(EtcdCall):
             self._ensure_request_memory_charged(len(data))
 
     def _ensure_request_memory_charged(self, size_bytes: int) -> None:
-        """Increase the request's share of the memory budget to ``size_bytes``. May raise ``Overloaded``."""
+        """Charge a large, non-exempt request to the memory budget. May raise ``Overloaded``."""
         charged_bytes = self.memory.received_bytes
         if (
             size_bytes > max(charged_bytes, _BASE_CALL_BYTES)
@@ -400,7 +401,7 @@ class _GrpcCall(EtcdCall):
             # The call was sharing a task with other reads. Cancel its new task once that has started.
             asyncio.get_running_loop().call_soon(self.cancel)
         else:
-            # The call hasn't started, so the client can safely retry it.
+            # A call that hasn't started is safe to retry. Aborting a finished call has no effect.
             self.abort(GrpcError(StatusCode.UNAVAILABLE, NO_CONNECTION_AVAILABLE))
 
     def _queue_response_data(self, chunks: list[bytes], remaining_bytes: int = 0) -> None:

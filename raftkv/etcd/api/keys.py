@@ -1,11 +1,11 @@
 """Handlers for etcd's ``KV`` service: ranges, puts, deletes, transactions and compaction.
 
 Requests are validated as in etcd, with etcd's error messages, and converted to the operations that
-``state_machine.engine.etcd`` runs. Handlers set ``call.operation`` for the audit log.
+``state_machine.engine.etcd`` runs.
 
-Responses count towards the node's memory limit. A handler first reserves an estimate. If that fails, the
-server waits for the memory, and calls the handler again. Once the result is known, the handler charges its
-actual size.
+Responses count towards the node's memory limit. A handler that returns keys or values first reserves an
+estimate. If that fails, the server waits for the memory, and calls the handler again. Once the result is
+known, the handler charges its actual size.
 """
 
 from __future__ import annotations
@@ -279,7 +279,7 @@ def parse_writable_key(call: EtcdCall, key: bytes) -> bytes:
 
 def _parse_range_request(request: Message) -> EtcdRange:
     start, end = parse_key_range(request.key, request.range_end)
-    # Unknown enum values fall back to the protobuf defaults.
+    # If either enum value is unknown, both fall back to their defaults.
     order, sort_by = _SORT_OPTIONS.get((request.sort_order, request.sort_target), _DEFAULT_SORT)
     return EtcdRange(
         start,

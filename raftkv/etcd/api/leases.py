@@ -21,7 +21,7 @@ _MIN_TTL_S = 2
 # Memory per key reference in a list.
 _REFERENCE_BYTES = 8
 
-# The batch size of one keepalive stream.
+# Maximum number of leases that one keepalive stream renews at once.
 _MAX_CONCURRENT_RENEWALS = 200
 
 

@@ -196,7 +196,8 @@ async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease_id: int, value: b
     except NoSuchLease as error:
         raise GrpcError(StatusCode.UNKNOWN, to_grpc_error(error).detail) from None
     except (asyncio.CancelledError, RaftkvError) as error:
-        # Try to leave the queue, because many clients don't retry. If that fails, report the original error.
+        # Try to leave the queue before the client gets the error, because many clients don't retry. If
+        # leaving fails, report the original error.
         with suppress(RaftkvError):
             enqueue_result = await enqueue_task
             was_already_enqueued = enqueue_result.succeeded
@@ -241,7 +242,7 @@ async def _leave_queue_unless_first(call: EtcdCall, head_query: EtcdRange, key: 
     """
     unrestricted_database = call.context.database
     if (item_before := unrestricted_database.get_local(key)) is not None:
-        # Every key in the queue has a creation revision >= that of ``key``.
+        # True if no key in the queue was created before ``key``.
         is_first = Compare(
             head_query.start,
             CompareTarget.CREATE_REVISION,
@@ -313,7 +314,7 @@ async def _try_read_barrier(call: EtcdCall) -> bool:
 async def _send_leader_if_changed(
     call: EtcdCall, head_query: EtcdRange, last_sent: _LeaderVersion | None
 ) -> _LeaderVersion | None:
-    """Send the election's leader unless it equals ``last_sent``. Return it, or None if there is none."""
+    """Send the leader unless it matches ``last_sent``. Return its version, or None if there is no leader."""
     try:
         while (leader := await _read_first_match(call, head_query)) is not None:
             key, item = leader
@@ -328,8 +329,7 @@ async def _send_leader_if_changed(
                     {"header": call.make_header(head_query.revision), "kv": make_key_value(*leader)}
                 )
                 return leader_version
-            # Drop the value while waiting for memory. The next iteration rereads it, and reuses the
-            # reservation.
+            # Drop the value while waiting for memory. The next iteration rereads it.
             del leader, item
             await call.memory.wait_and_reserve(size_bytes)
         return None

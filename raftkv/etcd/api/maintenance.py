@@ -27,7 +27,7 @@ _ACTIVATE = 1
 _DEACTIVATE = 2
 # The value of ``AlarmRequest.alarm`` that lists the alarms of all types.
 _ANY_ALARM_TYPE = 0
-# The size of the data in one message of a snapshot stream.
+# Maximum size of the data in one message of a snapshot stream.
 _BLOB_BYTES = 32 << 10
 # The quota that is reported if there is none.
 _NO_QUOTA_BYTES = (1 << 63) - 1
@@ -126,7 +126,7 @@ async def activate_no_space_alarm(call: EtcdCall) -> None:
 
 @rpc_method("etcdserverpb.Maintenance.Hash", "maintenance/hash", is_read=True)
 async def handle_hash(call: EtcdCall, request: Message) -> Fields:
-    """Return the same checksum as ``HashKV``, but without the revisions.
+    """Return the checksum that ``HashKV`` gives for the current revision.
 
     etcd instead hashes its whole database file, so its result isn't comparable between members.
     """
@@ -161,8 +161,8 @@ async def _compute_hash_kv_response(call: EtcdCall, revision: int) -> Fields:
         if revision > snapshot.revision:
             raise FutureRevision("the revision doesn't exist yet")
         revision = revision or snapshot.revision
-        # Compaction keeps one old version of each key. Like etcd, leave it out of the checksum if the key has
-        # changed since, unless the store is empty at ``revision``.
+        # Compaction keeps the versions that were current at the compacted revision. Like etcd, leave out
+        # those that were replaced or deleted by ``revision``, unless the store is empty at ``revision``.
         omit_replaced = snapshot.compact_revision > 0 and await snapshot.has_keys_at_revision(revision)
         versions = snapshot.iter_versions(revision, omit_replaced=omit_replaced)
         checksum = google_crc32c.value(snapshot_file.KEY_BUCKET)

@@ -86,7 +86,7 @@ def message_too_large_error(size_bytes: int, max_bytes: int) -> GrpcError:
 NO_LEADER = "etcdserver: no leader"
 """NB: etcd's Go client doesn't resume a watch after this message."""
 NO_CONNECTION_AVAILABLE = "there is no connection available"
-"""NB: etcd's Go client retries a write after this message, so the write must be known not to be applied."""
+"""NB: etcd's Go client retries after this message. Never use it for a write that may have been applied."""
 SERVER_STOPPED = "etcdserver: server stopped"
 
 _TIMED_OUT = StatusCode.UNAVAILABLE, "request timed out"

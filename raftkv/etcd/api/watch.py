@@ -77,7 +77,8 @@ _MAX_COMPACTED_IDS = 100
 
 _POLL_INTERVAL_S = 0.05
 
-# Archive reads that time out are retried indefinitely, or for this long if the client sent ``hasleader``.
+# Archive reads that time out are retried indefinitely. But a client that sent ``hasleader`` prefers an error
+# to an outage, so its stream ends after this long.
 _MAX_ARCHIVE_WAIT_S = 30.0
 _ARCHIVE_RETRY_S = 0.5
 
@@ -89,7 +90,7 @@ async def watch(call: EtcdCall) -> None:
 
 
 async def reject_watches(call: EtcdCall, error: GrpcError) -> None:
-    """Reject every watch on a stream that lacks valid credentials, until the request timeout."""
+    """Reject every watch on a stream that lacks valid credentials, until the call times out."""
     with suppress(TimeoutError):
         async with asyncio.timeout_at(call.deadline_from_now):
             while (request := await call.receive()) is not None:
@@ -386,7 +387,8 @@ class _WatchStream:
     async def _cancel_compacted_watch(self, subscription: _WatchSubscription, compact_revision: int) -> None:
         """Cancel a watch, and report the oldest revision from which the client can restart it.
 
-        After a compaction at 100, that is 100 if that revision's changes are still available, or else 101.
+        For example, after a compaction at revision 100, report 100 if its changes are still available, and
+        101 otherwise.
         """
         call = self._call
         database_watch = subscription.database_watch
@@ -404,7 +406,7 @@ class _WatchStream:
         await self._cancel_watch(subscription, header, compact_revision=restart_revision)
 
     def _handle_archive_timeout(self, subscription: _WatchSubscription, error: TimedOut) -> None:
-        """Schedule another archive read for this watch, or raise ``GrpcError`` to end the whole stream."""
+        """Schedule a retry, so that the other watches continue, or raise ``GrpcError`` to end the stream."""
         loop = asyncio.get_running_loop()
         if subscription.archive_stalled_since_s is None:
             subscription.archive_stalled_since_s = loop.time()
@@ -424,7 +426,7 @@ class _WatchStream:
         call = self._call
         context = call.context
 
-        # Measure only as many changes as it takes to exceed the largest of the thresholds below.
+        # A sample is enough, because this many changes exceed all of the thresholds below.
         max_sample_count = LARGE_PAYLOAD_BYTES // _EVENT_OVERHEAD_BYTES + 1
         sample = changes[:max_sample_count]
         sample_bytes = sum(map(_estimate_event_bytes, sample))
@@ -445,9 +447,9 @@ class _WatchStream:
     ) -> None:
         """Filter ``changes``, which must be complete up to ``through_revision``, and send them in messages.
 
-        A full message ends only between revisions. For example, if revisions 7, 8 and 9 have 600 KiB each,
-        the messages are [7, 8] and [9]. If the client accepts *fragments*, a message also ends before it
-        exceeds ``--max-request-bytes``, even within a revision. A single event is never split.
+        Messages normally contain whole revisions. For example, if revisions 7, 8 and 9 have 600 KiB each, the
+        messages are [7, 8] and [9]. If the client accepts *fragments*, a message also ends before its
+        estimated size exceeds ``--max-request-bytes``, even within a revision. A single event is never split.
         """
         excluded_types = subscription.excluded_types
         with_previous = subscription.with_previous
@@ -545,7 +547,7 @@ def _estimate_event_bytes(change: Change, *, with_previous: bool = True) -> int:
 
 
 def _event_cache_key(call: EtcdCall, change: Change, with_previous: bool) -> Hashable:
-    """Return the key for a change in the event cache, which all streams share."""
+    """Return a change's key in the event cache, which lets streams share an event that was encoded once."""
     revision, key, old_row, _ = change
     omits_previous = old_row is None or not with_previous
     return type(call.codec), revision, key, omits_previous

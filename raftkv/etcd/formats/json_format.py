@@ -1,6 +1,6 @@
 """JSON encoding of etcd's messages, compatible with the JSON gateway of etcd 3.5.
 
-Bytes are base64, 64-bit integers are strings, zero values are omitted, and error messages match Go's.
+Bytes are base64, 64-bit integers are strings, zero values are omitted, and error messages imitate Go's.
 
 The decoder also accepts the notations that etcd 3.6 added: integers written as ``1.0`` or ``1e2``, and
 URL-safe or unpadded base64.
@@ -379,6 +379,6 @@ def _find_base64_error_position(text: str) -> int:
         # The last group is incomplete.
         return group_start
     if text[position] == "=" and index_in_group >= 2:
-        # Padding may start here, so report the end of its group.
+        # Padding is allowed at this position, so report the end of its group.
         return min(len(text), group_start + 4)
     return position

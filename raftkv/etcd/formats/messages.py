@@ -181,7 +181,7 @@ class ProtobufCodec:
             raise ValueError(f"grpc: error unmarshalling request: {error}") from None
 
     def encode(self, descriptor: Descriptor, fields: Fields) -> bytes:
-        """Encode a message. The last encoded header is cached, because responses often share it."""
+        """Encode a message. The last header is cached, because responses at one revision share it."""
         message_class = get_message_class(descriptor)
         header = fields.get("header")
         if header is None:

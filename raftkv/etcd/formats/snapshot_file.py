@@ -104,8 +104,7 @@ def key_value_to_row(kv: Message, sub_revision: int) -> bytes:
 def encode_key_bucket(versions: Iterable[KeyVersion]) -> Iterator[bolt.KeyValuePair]:
     """Encode key versions as entries of the ``key`` bucket.
 
-    Besides snapshots, these entries are needed for etcd's ``HashKV``: the CRC-32C of the bucket's name and
-    entries.
+    etcd's ``HashKV`` checksum is the CRC-32C of the bucket's name and these entries.
     """
     # Reuse the message: setting its fields takes half as long as creating another.
     kv = _KeyValue()

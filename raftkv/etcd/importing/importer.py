@@ -1,7 +1,7 @@
 """The client side of ``raftkv import``: copies etcd's keys, history, leases and accounts to a cluster.
 
-An import copies a snapshot, and can then follow etcd's changes until the operator cuts over to raftkv. The
-data is sent as numbered commands, which ``state_machine/engine/etcd/importing.py`` applies.
+An import copies a snapshot, and can then follow etcd's changes until the operator cuts over to raftkv. Keys,
+history and leases are sent as numbered commands, which ``state_machine/engine/etcd/importing.py`` applies.
 """
 
 from __future__ import annotations
@@ -48,10 +48,10 @@ from raftkv.state_machine.commands.etcd import (
 from raftkv.state_machine.store.lease import MIN_TTL_MS
 from raftkv.state_machine.store.row import to_stored_key
 
-# The changes or leases per command are limited, so that an import doesn't noticeably delay other clients.
+# Limits the changes or leases per command, so that an import doesn't noticeably delay other clients.
 _MAX_BATCH_CHANGES = SHORT_COMMAND_COST // 2
 
-# The higher limit for a command that contains only one revision.
+# A command that contains only one revision may have this many changes instead.
 _MAX_SINGLE_REVISION_CHANGES = SHORT_COMMAND_COST
 _MAX_BATCH_BYTES = 1 << 20
 
@@ -127,7 +127,7 @@ class EtcdImporter:
         self._client = client
         self._show_progress = show_progress
         self._notify = notify
-        # A random positive number that distinguishes this import's parts from those of any other.
+        # A random positive number that distinguishes this import's commands from those of any other.
         self._import_id = 1 + secrets.randbits(62)
         self._command_number = 0
         self._compact_revision = 0
@@ -140,8 +140,7 @@ class EtcdImporter:
     def download_snapshot(self, source: EtcdSourceClient) -> Iterator[EtcdSnapshotReader]:
         """Download and open a snapshot of a running etcd.
 
-        Only a snapshot contains the password hashes and the sub-revisions of old keys (their order within a
-        revision).
+        Only a snapshot contains the password hashes, and the order of old keys within their revisions.
         """
         with tempfile.TemporaryFile() as file:
             with self._show_progress("bytes downloaded", None) as advance:
@@ -199,7 +198,7 @@ class EtcdImporter:
     # -- sending commands ----------------------------------------------------------------------------------
 
     def _send_command(self, part: ImportPart) -> bool:
-        """Send the import's next command. Return True if its work is unfinished, so it must be repeated."""
+        """Send the import's next command. Return whether it must be repeated to finish its work."""
         self._command_number += 1
         command = EtcdImport(self._import_id, self._command_number, part)
         return self._client.imports.send(encode(command)).more
@@ -343,8 +342,7 @@ class EtcdImporter:
             }
             if self._try_auth_request(f"user {name}", "user/add", "NewUser", name=name, **password_fields):
                 self.user_count += 1
-                # NB: grant only imported roles. An existing role with the same name may have more
-                # permissions.
+                # NB: grant only imported roles. An existing role with the same name may allow more.
                 for role in sorted(imported_roles.intersection(user.roles)):
                     self._try_auth_request(
                         f"role {role} of {name}", "user/grant", "GrantedRole", user=name, role=role

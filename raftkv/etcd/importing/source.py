@@ -34,7 +34,7 @@ class EtcdSourceClient:
         self._tls_settings = tls_settings
         self._tls_loader = TlsContextLoader(tls_settings)
         self._credentials = {"name": user, "password": password} if user else None
-        # Empty until the next login.
+        # Cleared before a retry, to force a new login.
         self._auth_token = ""
         self._cluster_id = _NO_CLUSTER_ID
 
@@ -122,7 +122,7 @@ class EtcdSourceClient:
                     ]
 
     def _call_with_failover(self, method_name: str, **request: Any) -> Message:
-        """Make a unary call. After a failure, move on to the next member and authenticate again."""
+        """Make a unary call. On an error other than OUT_OF_RANGE, retry on the next member."""
         # Try each member, and then the first one again, whose only problem may have been an expired token.
         for retries_left in range(len(self._urls), -1, -1):
             try:

@@ -32,7 +32,7 @@ class SurvivingNodeState:
     # The cluster id and node id to which the files belong.
     owner: FileOwner
 
-    # The ids of the node's cluster, and of the clusters that its data came from.
+    # The ids of the node's cluster and its predecessors (``consensus/lineage.py``).
     cluster_ids: tuple[str, ...]
 
     # The state machine, with every entry applied.

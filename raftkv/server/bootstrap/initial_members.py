@@ -206,7 +206,7 @@ class ClusterBootstrap:
         return encode_bootstrap_message(self._local_member)
 
     def _is_announcement_current(self, new_cluster: InitialClusterState) -> bool:
-        """Return whether ``new_cluster`` lists this node's data directory, and the creator's if known.
+        """Return whether ``new_cluster`` is valid for this node's directory, and the creator's if known.
 
         This rejects outdated announcements. Suppose that the creator announces a cluster from directory A,
         loses its disk, and polls from directory B. This node responds that it is empty, so the creator may
@@ -271,7 +271,7 @@ class ClusterBootstrap:
         return None
 
     def _is_cluster_being_replaced(self, cluster_id: str) -> bool:
-        """Return whether this node has restored a backup, and ``cluster_id`` predates that restore."""
+        """Return whether this node has restored a backup, and that restore didn't create ``cluster_id``."""
         fingerprint = self._local_member.restore_fingerprint
         # The id of a restored cluster starts with this hash of the restore options.
         return bool(fingerprint) and not cluster_id.startswith(fingerprint)

@@ -3,8 +3,10 @@
 The backup is restored into a staging directory (``storage/staging.py``). The old data stays untouched until
 all initial members (the nodes in ``--cluster``) have the same restored data and have created the cluster.
 
-The option may stay set across restarts. If the restore is already done, the node joins the restored cluster,
-or refuses to start if that cluster no longer exists.
+The option may stay set across restarts. A node without the restored data learns from any member that the
+restore is done, and joins that cluster. If no such member is left, the remaining evidence is a receipt next
+to the backup (``backup/receipts.py``), or the data that a later restore has moved aside. A node that finds
+either refuses to start.
 """
 
 from __future__ import annotations
@@ -95,7 +97,8 @@ async def restore_or_join(
 ) -> NodeIdentity:
     """Run the restore that ``config`` requests, and return the node's identity in the restored cluster.
 
-    If no restore is requested, or it is already done, delegate to ``joining.join_or_bootstrap``.
+    If no restore is requested, or the data directory already belongs to the restored cluster, delegate to
+    ``joining.join_or_bootstrap``.
     """
     # Finish an installation of staged data that a crash has interrupted.
     maybe_install_staged_data(files, config.data_dir)
@@ -124,8 +127,8 @@ async def restore_in_subprocess(config: Config, directory: Path, restore_time: s
     Return the time that was restored, or "" if the backup covers only a single point in time. This runs
     ``raftkv restore`` as a subprocess, which can be killed at any time and releases all its memory on exit.
 
-    If the subprocess fails, raises ``FatalNodeError`` with ``EXIT_NO_BACKUP``, or passes on its
-    ``EXIT_UNUSABLE``, as for a full disk.
+    Raises ``FatalNodeError`` if the subprocess fails. The exit code is ``EXIT_UNUSABLE`` if the subprocess
+    exited with that code (e.g. on a full disk), and ``EXIT_NO_BACKUP`` otherwise.
     """
     options = {
         "data-dir": directory,

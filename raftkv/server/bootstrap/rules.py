@@ -1,12 +1,17 @@
 """The messages and decisions by which the nodes in ``--cluster`` form a new cluster. This module does no I/O.
 
-Each of these initial members describes itself to the others. Once all are empty, or restored from the same
-data, the one with the lowest id creates the cluster id and the first log entries. A member that missed the
-creation keeps asking, and any running member admits or rejects it.
+Each of these initial members describes itself to the others. The one with the lowest id is the *creator*.
+Once all are empty, or restored from the same data, it generates the cluster id and the first log entries: the
+members with their data directories, and the feature level. It also chooses the starting revision of restored
+data, which depends on its clock.
+
+A member that missed the creation keeps polling. Any running member admits it if its data directory is listed
+and has never been started in the cluster, and rejects it otherwise.
 
 The same data directories never form two clusters, because:
 
-- The creator persists the first entries before it sends them, and a directory never leaves its cluster.
+- The creator persists the first entries before it sends them, and a directory that has stored entries never
+  leaves its cluster.
 - A member accepts the first entries only if they list its own directory. A creator that lost its disk has a
   new directory id, and any member that accepted its first attempt is no longer empty.
 """
@@ -61,13 +66,13 @@ class InitialMember:
     # The checksum of the member's restored data, or "" if the member is empty.
     checksum: str
 
-    # The newest version of the command set that the member supports.
+    # The highest feature level that the member supports.
     feature_level: int
 
     # The fingerprint of the restore that the member ran at startup (``restoring.py``), or "" if none.
     restore_fingerprint: str = ""
 
-    # The point in time that this restore has reached (``RestorePoint.time``), or "" without a restore.
+    # The ``RestorePoint.time`` of that restore, or "" without a restore.
     restored_time: str = ""
 
 
@@ -92,7 +97,7 @@ class BootstrapRejected:
     # The responding member's client URL, as reachable from other nodes.
     client_url: str
 
-    # Whether a member with the requester's node id has already joined the cluster.
+    # Whether the requester's node id belongs to a current member that has joined the cluster.
     is_member: bool
 
 
@@ -187,13 +192,13 @@ def build_initial_cluster_state(
 ) -> InitialClusterState:
     """Build the initial state of a cluster of ``initial_members``, including its first log entries.
 
-    ``ancestor_cluster_ids`` lists the clusters that the members' restored data descends from.
+    ``ancestor_cluster_ids`` is the lineage of the members' restored data (``consensus/lineage.py``).
     ``replaced_cluster_ids`` lists the clusters that previously ran on these nodes, newest first.
     ``min_revision`` is the lowest revision at which restored data may start, or 0 to keep its revision.
     """
     addresses = {str(member.node): member.address for member in initial_members}
     voters_and_addresses = Membership.from_voters(*addresses, addresses=addresses)
-    # An incarnation identifies a member's latest startup in the cluster. Number 0 means none so far.
+    # Incarnation number 0 means that the member hasn't registered a startup yet.
     incarnations = sorted(
         (member.node, Incarnation(member.directory_id, number=0, id="")) for member in initial_members
     )
@@ -236,7 +241,7 @@ class _RejectionCause(NamedTuple):
     # Completes the sentence "Cluster X exists already, and ...".
     reason: str
 
-    # Whether a node with this id has already joined the cluster.
+    # See ``BootstrapRejected.is_member``.
     is_member: bool
 
 

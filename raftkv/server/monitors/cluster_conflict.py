@@ -1,8 +1,8 @@
 """Detects that this node has accidentally bootstrapped a second cluster, and warns about risky options.
 
-A node whose ``--cluster`` lists only itself has no peer to check whether its cluster already exists, so it
-bootstraps a new one after losing its disk. The only evidence is that the members of the original cluster keep
-connecting to it (decision 16).
+Without ``--join``, a node whose ``--cluster`` lists only itself has no peer to ask whether its cluster
+already exists, so it bootstraps a new one after losing its disk. The only evidence is that the members of the
+original cluster keep connecting to it (decision 16).
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ _INTERVAL_S = 1.0
 
 
 class DataDirMonitor:
-    """Periodically checks that the node's open files are still the ones in its data directory."""
+    """Periodically checks that the open log segment and ``LOCK`` are still in the data directory."""
 
     def __init__(self, context: NodeContext, wal: Wal, lock: FileLock, io_thread: IoThread) -> None:
         self._driver = context.driver

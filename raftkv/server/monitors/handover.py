@@ -124,7 +124,7 @@ class ArchiveHandoverGuard:
         return {"blocked" if blocker.is_permanent else "waiting": blocker.reason}
 
     def find_membership_change_blocker(self, target: Membership) -> RemovalBlocker | None:
-        """Return a blocker if changing the membership to ``target`` would lose history, otherwise None."""
+        """Return why the change to ``target`` must wait for a history handover, or None if it needn't."""
         current = self._node.membership
         leaving_ids = [node for node in current.members if node not in target.members]
         if not leaving_ids:

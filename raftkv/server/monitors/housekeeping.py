@@ -128,7 +128,7 @@ class LeaderHousekeeper:
         return Tick() if needs_timestamp else None
 
     def _next_trim_command(self, cluster_time_ms: int) -> TrimHistory | None:
-        """Return a ``TrimHistory`` if the history exceeds its limits or disk space is needed, else None."""
+        """Return the ``TrimHistory`` command that is due, if any."""
         store = self._machine.store
         if self._should_drop_history:
             return TrimHistory(store.revision) if len(store.history) else None

@@ -134,7 +134,7 @@ class MemberTracker:
         self._log_node_id_conflict_once()
 
     def _update_peer_connections(self) -> None:
-        """Connect to the members of the latest membership, whether or not it is committed."""
+        """Connect to the members of the latest membership, which Raft uses even before it is committed."""
         membership = self._node.membership
         # A node without a membership only knows the addresses that it received when it joined.
         addresses = dict(membership.addresses if membership.members else self._context.identity.contacts)

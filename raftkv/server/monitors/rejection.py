@@ -36,9 +36,10 @@ _NO_MEMBERSHIP_INDEX = -1
 def build_membership_report(node: ConsensusNode) -> MembershipReport:
     """Return the status report fields that describe the committed membership."""
     index, membership = node.committed_membership
-    # Omit learners, or an outdated node could win an election. Suppose that the voter n3 is replaced by an
-    # empty learner while n1 is down. If n1 accepted the new directory id, it would get n3's vote and count
-    # it, believing that n3 is still a voter. Once promoted, n3 has a newer log than n1, and denies that vote.
+    # Omit the learners' directory ids, or an outdated node could win an election. Suppose that the voter n3
+    # is replaced by an empty learner while n1 is down. If n1 accepted the new directory id, it could get n3's
+    # vote and count it, believing that n3 is still a voter. Once promoted, n3 has a newer log than n1, and
+    # denies that vote.
     directory_ids = {
         member: incarnation.directory_id
         for member, incarnation in membership.incarnations

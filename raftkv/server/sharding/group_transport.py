@@ -143,8 +143,9 @@ class HttpGroupTransport:
     ) -> GroupHttpResponse:
         """Send ``request`` to one of the nodes at ``urls``, with failover.
 
-        Each node is tried once, and recently failed nodes last. A write that may have been applied is retried
-        only if it is idempotent.
+        Each node is tried once, not counting attempts on an idle connection that turns out to be closed.
+        Recently failed nodes are tried last. A write that may have been applied is retried only if it is
+        idempotent.
 
         ``identity`` is the group that must respond, or None for any cluster. An error response is normally
         returned, not raised.
@@ -152,9 +153,9 @@ class HttpGroupTransport:
         Raises:
             NoQuorum: No node responded.
             Overloaded: No connection became free.
-            RaftkvError: The outcome of a write is unknown. This takes precedence over later errors. For
-                example, if the first node times out and the second returns 429, the timeout is raised,
-                because the 429 would claim that nothing was written.
+            RaftkvError: The outcome of a write is unknown. This takes precedence over later errors that don't
+                reveal the outcome. For example, if the first node times out and the second returns 429, the
+                timeout is raised, because the 429 would claim that nothing was written.
         """
         is_user_request = FORWARDED_HEADER in request.headers
         if is_user_request:
@@ -163,7 +164,7 @@ class HttpGroupTransport:
         nodes = [self._nodes.setdefault((url, identity), _RemoteNode(url, identity)) for url in urls]
         untried_nodes = sorted(nodes, key=lambda node: node.deprioritized_at_s)
 
-        # The timeout, like the search for a live node, excludes the time that a long poll may wait.
+        # A long poll's waiting time isn't part of the timeout, and isn't spent on finding a live node.
         timeout_s = deadline - _now() - request.remaining_wait_s(_now())
         retry_deadline = deadline - timeout_s * _MIN_TIMEOUT_FRACTION_FOR_RETRY
 
@@ -440,7 +441,8 @@ def _reveals_write_outcome(response: GroupHttpResponse) -> bool:
     """Return whether the response to a retried write also tells the outcome of the earlier attempts.
 
     It normally does, because all attempts share an idempotency key, under which the group stores the result.
-    If that result has been discarded, an earlier attempt may or may not have been applied.
+    But a copy of the client's process can release the key, which discards the result. An earlier attempt then
+    may or may not have been applied.
     """
     is_result_discarded = isinstance(response.error, IdempotencyKeyReleased)
     return response.status < 500 and response.status not in _RETRYABLE_STATUSES and not is_result_discarded

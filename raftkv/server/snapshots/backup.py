@@ -70,7 +70,11 @@ class BackupStream(Iterator[bytes]):
 def create_backup_stream(owner: FileOwner, replica: Replica, machine: KvMachine) -> BackupStream:
     """Start a backup of the current state of ``machine``, the state machine of ``replica``.
 
-    Raises the same errors as ``NodeInterface.backup``.
+    Raises:
+        BadRequest: This node runs without the cluster's custom state machine.
+        NoQuorum: Nothing has been applied yet.
+        SnapshotFailed: The custom state machine failed to export its state.
+        TooManyRequests: Too many exports are open.
     """
     if machine.has_skipped_custom_command:
         raise BadRequest(
@@ -90,7 +94,6 @@ def create_backup_stream(owner: FileOwner, replica: Replica, machine: KvMachine)
         log_state_machine_error(message, error)
         raise SnapshotFailed(message) from error
     except RuntimeError as error:
-        # Too many exports are open.
         raise TooManyRequests(str(error), retry_after_ms=_RETRY_AFTER_MS) from None
     return BackupStream(owner, meta, exporter, encode_membership(replica.node.membership_at(applied_index)))
 

@@ -330,7 +330,8 @@ class SnapshotCoordinator:
         meta = self.newest_snapshot.meta
         log = self._replica.node.log
         has_snapshot = meta.index > 0
-        age_ms = max(0, log.last_time_ms - meta.time_ms)  # Relative to the newest log entry.
+        # In cluster time, up to the newest log entry.
+        age_ms = max(0, log.last_time_ms - meta.time_ms)
         return {
             "index": meta.index if has_snapshot else None,
             "term": meta.term if has_snapshot else None,

@@ -27,7 +27,7 @@ class SnapshotSubsystem:
         self.receiver = SnapshotReceiver(context, self.coordinator)
 
     def on_raft_ready(self, ready: Ready) -> None:
-        """Start the snapshots and transfers that are due. Called after driver iterations with changes."""
+        """Start the snapshots and transfers that are due. Call this after each driver turn with changes."""
         self.coordinator.on_raft_ready(ready)
         self._sender.start_requested_transfers(ready)
 

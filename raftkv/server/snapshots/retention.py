@@ -3,9 +3,9 @@
 Without retention, a member on a slow link might never catch up: by the time its snapshot arrived, the entries
 after that snapshot would have been compacted.
 
-Entries are retained only for a member that is making progress: it is receiving or installing a snapshot, or a
-compaction has seen its acknowledged index change within ``STALL_TIMEOUT_S``. A disconnected member's
-acknowledgements don't count, because it may never come back.
+Entries are retained only for a member that is making progress: it is receiving or installing a snapshot, or
+its acknowledged index has changed within ``STALL_TIMEOUT_S``. That index is sampled during compaction. A
+disconnected member's acknowledgements don't count, because it may never come back.
 
 In the same way, every node retains entries for the continuous backup that most recently read its log.
 """
@@ -68,14 +68,14 @@ class LogRetention:
         An exception in the block means that the snapshot didn't arrive, and ends the retention. Otherwise,
         the retention lasts for up to ``STALL_TIMEOUT_S`` more, so that the peer can install the snapshot.
         """
-        hold = _SnapshotTransferRetention(peer, index)
-        self._snapshot_holds.append(hold)
+        retention = _SnapshotTransferRetention(peer, index)
+        self._snapshot_holds.append(retention)
         try:
             yield
         except BaseException:
-            self._snapshot_holds.remove(hold)
+            self._snapshot_holds.remove(retention)
             raise
-        hold.expires_at_s = self._clock() + STALL_TIMEOUT_S
+        retention.expires_at_s = self._clock() + STALL_TIMEOUT_S
 
     def refresh_retention_indexes(self, role: Role, log_boundary: Index) -> dict[NodeId, Index]:
         """Return, for each member and the backup, the index after which it still needs the log.
@@ -99,11 +99,13 @@ class LogRetention:
                 self._last_progress[peer] = _AckProgress(follower.match_index, now_s)
             if follower.has_responded and self._last_progress[peer].is_recent(now_s):
                 needed_after[peer] = follower.match_index
-        self._snapshot_holds = [hold for hold in self._snapshot_holds if now_s < hold.expires_at_s]
+        self._snapshot_holds = [
+            retention for retention in self._snapshot_holds if now_s < retention.expires_at_s
+        ]
         # Until a peer has installed its snapshot, it needs the entries after that snapshot.
-        for hold in self._snapshot_holds:
-            recipient = leader.progress.get(hold.peer)
-            is_installed = recipient is not None and recipient.match_index >= hold.index
+        for retention in self._snapshot_holds:
+            recipient = leader.progress.get(retention.peer)
+            is_installed = recipient is not None and recipient.match_index >= retention.index
             if not is_installed:
-                needed_after[hold.peer] = hold.index
+                needed_after[retention.peer] = retention.index
         return needed_after

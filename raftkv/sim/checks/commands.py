@@ -1,7 +1,7 @@
 """Random command generation for simulated clients: transactions, batches, leases, counters and retries.
 
 The commands use three sets of keys: ``k0``, ``k1``, ... for ordinary values, ``n0`` and ``n1`` for counters,
-and ``r00`` to ``r29`` for *expensive* operations, which come close to the limit on one command's work.
+and ``r00`` to ``r29`` for *expensive* operations, which test the limit on one command's work.
 
 Some commands carry an idempotency key, so that they can be retried. It has one of two forms:
 
@@ -135,7 +135,7 @@ class CommandGenerator:
         # The ids of the most recently granted or renewed leases.
         self.recent_leases = deque([REUSED_LEASE_ID], maxlen=8)
 
-        # The first result received for each idempotency key. The simulated clients fill this in.
+        # The first result received for each idempotency key. ``responses.py`` fills this in.
         self.first_results: dict[str, Any] = {}
         self._retry_queue: deque[GeneratedCommand] = deque()
         # Recent commands whose numbered keys were released. Delayed duplicates are drawn from these.
@@ -265,8 +265,8 @@ class CommandGenerator:
                 return self._draw_delete_range()
             case "grant":
                 self._unique_counter += 1
-                # The state machine assigns lease ids above the highest id so far. Client-chosen ids are at
-                # least 1000 apart, so that the assigned ids don't reach the next one.
+                # The state machine assigns lease ids above the highest id so far. Client-chosen ids are far
+                # apart, so that the assigned ids don't reach the next one.
                 lease = random.choice(
                     (
                         _AUTO_LEASE_ID,

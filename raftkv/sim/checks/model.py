@@ -96,8 +96,8 @@ from raftkv.state_machine.commands.results import (
 )
 from raftkv.state_machine.store.row import Item
 
-# To stay short, a log entry stops revoking expired leases once it has used 1/8 of ``SHORT_COMMAND_COST``
-# (about 10 ms of work), or of its work limit if that is lower.
+# To stay short, a log entry stops revoking expired leases once it has used 1/8 of ``SHORT_COMMAND_COST``, or
+# of its work limit if that is lower.
 _EXPIRY_WORK_DIVISOR = 8
 # Once it has used 1/4, it postpones commands, except for lease renewals and those exempt from the budget.
 _POSTPONE_WORK_DIVISOR = 4
@@ -136,7 +136,7 @@ class ModelLease(NamedTuple):
     ttl_ms: int
     expires_at_ms: int  # a point in cluster time, the clock that log entries carry
 
-    # Whether a put with a TTL created the lease. An implicit lease is removed together with its key.
+    # Whether a put with a TTL created the lease. An implicit lease is removed as soon as no key uses it.
     is_implicit: bool
     user: str
 
@@ -148,7 +148,7 @@ class ModelStateSummary(NamedTuple):
     feature_level: int = 1  # determines the commands that the cluster supports
     time_ms: int = 0
     compacted_revision: int = 0  # the revision up to which history was discarded
-    checksum: int = 0  # of the keys
+    checksum: int = 0  # of all changes to keys so far
     next_lease_id: int = 1
     leases: Mapping[int, ModelLease] = {}
 
@@ -502,7 +502,7 @@ class StoreModel:
         return ClaimResult((job_key, job), self._current_revision)
 
     def _assign_job_to_waiter(self, start: bytes, end: bytes | None) -> ClaimResult:
-        """Assign the first unclaimed job to the first waiter, unless the job has been claimed before.
+        """Assign the first unclaimed job to the first waiter, unless its version suggests an earlier claim.
 
         A waiter may already be dead. Repeated claims for dead waiters would make the job look as if it
         crashes its workers.
@@ -635,7 +635,7 @@ class StoreModel:
 
 
 def _encode_job_assignment(job_key: bytes, job_value: bytes) -> bytes:
-    """Return ``<key length>:<key><value>``, such as ``6:q/job1hello``, or nothing if the job is too large."""
+    """Return ``<key length>:<key><value>``, such as ``6:q/job1hello``, or ``b""`` if the job is too big."""
     if len(job_key) + len(job_value) > _MAX_ASSIGNMENT_BYTES:
         return b""
     return b"%d:" % len(job_key) + job_key + job_value

@@ -64,14 +64,14 @@ class KeyspaceHistory:
     def version_at(self, key: bytes, revision: int) -> ModelKeyState:
         """Return the version of ``key`` at ``revision``, or ``ABSENT`` if the key didn't exist then."""
         history = self._versions_by_key.get(key, [])
-        position = bisect_right(history, revision, key=lambda version: version.mod_revision)
+        position = bisect_right(history, revision, key=lambda key_state: key_state.mod_revision)
         latest = history[position - 1] if position else ABSENT
         return ABSENT if latest.value is None else latest
 
     def versions_at(self, revision: int) -> dict[bytes, ModelKeyState]:
         """Return the versions of all keys that existed at ``revision``, sorted by key."""
         versions = ((key, self.version_at(key, revision)) for key in sorted(self._versions_by_key))
-        return {key: version for key, version in versions if version.value is not None}
+        return {key: key_state for key, key_state in versions if key_state.value is not None}
 
     def changes_between(self, after: int, upto: int) -> Iterator[KeyChange]:
         """Yield the changes of the revisions from ``after`` (exclusive) to ``upto`` (inclusive)."""
@@ -200,7 +200,7 @@ class ModelWorkBudget:
     independently, here and in ``model.py``:
 
     - The budget starts at the work limit that the log entry carries. A command that exceeds it changes
-      nothing. In a batch, this applies to each command separately.
+      nothing. The commands in a ``BatchCommand`` share one budget, but succeed or fail separately.
     - Each operation, comparison and lease grant has a fixed cost. Reading and writing are charged per full
       KiB. Costs that don't depend on the store's contents are charged before the operation starts.
     - A range has a fixed cost, plus one step per 8 keys that its transaction has changed, plus a cost per row

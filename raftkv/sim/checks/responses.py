@@ -50,7 +50,7 @@ _MAX_REVISIONS_BACK = 30
 _KEY_PREFIX = b"k"
 _KEY_PREFIX_END = b"l"
 
-# More than the number of keys in a run, so that one page holds them all.
+# Large enough for one page to hold all keys with ``_KEY_PREFIX``.
 _PAGE_LIMIT = 1000
 
 
@@ -91,8 +91,7 @@ class ResponseChecker:
         sent_command = request.payload
         # These two types wrap a command with an idempotency key.
         if isinstance(sent_command, IdempotentCommand | SequencedCommand):
-            # The generator leaves ``idempotency_key`` unset if it has deliberately reused another request's
-            # key.
+            # ``idempotency_key`` is None if the generator has deliberately reused another request's key.
             if request.idempotency_key is None:
                 if (
                     not isinstance(result, RejectedResult)
@@ -105,7 +104,7 @@ class ResponseChecker:
         self._track_granted_lease(request, sent_command, result)
         revision = getattr(result, "revision", 0)
         # Linearizability requires real-time order: a response must not be older than ``min_revision``, the
-        # highest revision acknowledged before the request was sent.
+        # highest revision acknowledged before the request was first sent.
         if not isinstance(result, LeaseResult) and revision < request.min_revision:
             raise InvariantViolation(f"real time: {request.min_revision} was acknowledged before the request")
         if isinstance(sent_command, BatchCommand):

@@ -160,7 +160,8 @@ class SafetyChecker:
         disk.incarnation = incarnation
         disk.in_flight_writes = []
         disk.newest_snapshot_index = snapshot.index if snapshot else Index(0)
-        # This exact value replaces any estimate made by ``ExpectedDiskState.record_interrupted_startup``.
+        # Later startups can't use a snapshot from before the start of the log on disk. This exact value
+        # replaces any estimate made by ``ExpectedDiskState.record_interrupted_startup``.
         disk.min_recovery_index = startup.wal_boundary.index
         self._commit_indexes.pop(name, None)
         self._memberships.pop(name, None)
@@ -471,7 +472,10 @@ def check_transfer_target(
 
 
 def check_membership_changes(
-    node: ConsensusNode, entries: Sequence[Entry], highest_commit: int, force_promoted: Container[NodeId]
+    node: ConsensusNode,
+    entries: Sequence[Entry],
+    highest_commit: int,
+    force_promoted_nodes: Container[NodeId],
 ) -> None:
     """Check the membership changes among ``entries``, which were just appended to the node's log.
 
@@ -513,7 +517,7 @@ def check_membership_changes(
             if (
                 voter not in before.voters
                 and after.get_incarnation(voter) is None
-                and voter not in force_promoted
+                and voter not in force_promoted_nodes
             ):
                 raise InvariantViolation(
                     f"identity: {voter} becomes a voter without a registered incarnation"

@@ -50,7 +50,7 @@ _NO_HEARTBEAT = _ClusterTimestamp(Term(0), cluster_time_ms=0)
 
 
 class ServerClockView(Protocol):
-    """The part of ``SimServer`` that these checks need: its clock, consensus node and cluster's servers."""
+    """The part of ``SimServer`` that these checks need."""
 
     name: NodeId
     consensus: ConsensusNode | None
@@ -159,7 +159,7 @@ class ClusterTimeChecker:
 
     def _check_time_at_term_start(self, node: ConsensusNode, role: Leader, time_ms: int) -> None:
         """Check that a new leader continues from the latest cluster time known to it or its voters."""
-        # The term and time of the last entry before this term. This works even if it is the snapshot's last.
+        # The term and time of the last entry before this term, which may be the last entry of a snapshot.
         previous_entry = node.log.snapshot_meta_at(Index(role.term_start_index - 1))
         name = node.node_id
         term = node.current_term
@@ -192,7 +192,7 @@ class ClusterTimeChecker:
 def check_leader_lease(
     leader: ServerClockView, node: ConsensusNode, role: Leader, safety_checker: SafetyChecker
 ) -> None:
-    """Check the leader lease. Called when ``leader`` may have got a vote lease or may confirm a read."""
+    """Check the leader lease. Called when ``leader`` may have received a vote lease or may confirm a read."""
     servers = leader.servers
     clock_ms = leader.monotonic_ms
     for peer, progress in role.progress.items():

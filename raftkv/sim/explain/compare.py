@@ -46,7 +46,7 @@ def _play_stale_hub_scenario(cluster: LockstepCluster) -> None:
     cluster.elect("n1")
     cluster.propose_entry()
 
-    # Cut off n3, so that it misses two entries.
+    # Partition n3, so that it misses two entries.
     cluster.set_star_topology("n1", "n2", "n4", "n5")
     cluster.propose_entry()
     cluster.propose_entry()
@@ -72,7 +72,7 @@ def _play_killed_leader_scenario(cluster: LockstepCluster) -> None:
 def _play_lagging_successor_scenario(cluster: LockstepCluster) -> None:
     cluster.elect("n1")
     cluster.propose_entry()
-    # Cut off n2, so that it misses the next entry.
+    # Partition n2, so that it misses the next entry.
     cluster.set_star_topology("n1", "n3")
     cluster.propose_entry()
     cluster.begin_recording()

@@ -106,7 +106,7 @@ class ProtocolRecorder:
 
 
 def _make_dedup_key(event: StoryEvent) -> tuple[object, ...]:
-    """Return a key that ignores an event's time, the peers' names, and all logs but its own node's."""
+    """Return a key that is equal for repeats of an event, even at another node with an identical log."""
     return event.text, event.message, list(event.others.values()), event.logs.get(event.node)
 
 

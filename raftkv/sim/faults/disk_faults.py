@@ -32,12 +32,12 @@ _SNAPSHOT_CORRUPTION_PROBABILITY = 0.6
 class DiskFaults:
     """Faults that slow down, fill or corrupt disks, or that interfere with snapshots."""
 
-    def __init__(self, injector: FaultInjector, count_lost_disks: Callable[[], int]) -> None:
+    def __init__(self, injector: FaultInjector, count_disks_with_data_loss: Callable[[], int]) -> None:
         self._injector = injector
         self._world = injector.world
         self._plan = injector.plan
         self._network = injector.network
-        self._count_disks_with_data_loss = count_lost_disks
+        self._count_disks_with_data_loss = count_disks_with_data_loss
         self._snapshots_fail_until_ms = float("-inf")
         self._snapshot_failure_probability = 0.0
 
@@ -133,7 +133,7 @@ class DiskFaults:
         self._stop_and_corrupt_log(partial(self._truncate_last_segment, leaves_zeros=True), may_crash=False)
 
     def _stop_and_corrupt_log(self, corrupt: Callable[[SimServer, Random], None], *, may_crash: bool) -> None:
-        """Stop or crash a node, and call ``corrupt`` on it before it restarts."""
+        """Crash a node and call ``corrupt`` on it, or stop it and leave that to ``on_server_exit``."""
         server = self._injector.pick_running_server()
         random = self._injector.random
         if server.node is None or server.is_stopping or not self._is_safe_to_corrupt(server):
@@ -150,7 +150,10 @@ class DiskFaults:
             server.stop()
 
     def on_server_exit(self, server: SimServer) -> None:
-        """Apply any pending corruption if the shutdown was graceful. Called whenever a process exits."""
+        """Apply any pending corruption if the shutdown was graceful and the corruption is still safe.
+
+        Called whenever a process exits.
+        """
         corrupt = self._pending_corruption.pop(server, None)
         was_graceful = server.log_writer is not None and server.log_writer.was_closed_cleanly
         if corrupt and was_graceful and not self._injector.is_stopped and self._is_safe_to_corrupt(server):

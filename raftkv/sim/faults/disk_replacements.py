@@ -1,6 +1,6 @@
 """Faults that replace a member's disk with an empty disk, or with an older copy of the same disk.
 
-The other members must reject the node, even if all of them were down when its disk was replaced, and no
+Sometimes this happens while all nodes are down. The cluster must reject the replaced disk, and no
 acknowledged write may be lost. A majority of the disks always stays intact.
 
 An older copy is restored only if all members, or at least the leader, can detect that it is stale
@@ -104,7 +104,8 @@ class DiskReplacementFaults:
     ) -> None:
         """Kill ``server`` and replace its disk with ``disk``, or with an empty disk if that is None.
 
-        If ``plan.replaces_members`` is set, also start to remove and re-add the member.
+        If ``plan.replaces_members`` is set and the cluster exists, also start to remove and re-add the
+        member.
         """
         server.kill()
         self._world.trace(f"{server.name} gets {description}")
@@ -243,7 +244,7 @@ class DiskReplacementFaults:
     def _try_restore_copy(self, server: SimServer, copy: DiskCopy) -> None:
         """Restore ``copy`` if that is safe and detectable. Otherwise, retry later or give up."""
         if not self._is_safe_to_lose_disk(server):
-            # Only replacing a member makes the cluster whole again, so that the restore may become safe.
+            # The restore may become safe once the member that lost its data has been replaced.
             if self._plan.replaces_members:
                 is_copy_of_former_disk = server.has_replaced_disk
                 self._schedule_restore(server, server.copy_disk() if is_copy_of_former_disk else copy)
@@ -266,9 +267,9 @@ class DiskReplacementFaults:
             self._schedule_restore(server, copy)
 
     def _can_all_members_detect_stale_copy(self, server: SimServer, copy_state: ExpectedDiskState) -> bool:
-        """Return whether all logs record a later start of ``server``, or another directory, than the copy.
+        """Return whether all logs register a later incarnation or another data directory than the copy's.
 
-        For example, the copy is from incarnation (start) 3, but every log has registered incarnation 4.
+        For example, the copy is from incarnation 3 of ``server``, but every log has registered incarnation 4.
         """
         # The membership entry that made the copy stale, or None while the copy is acceptable.
         superseding_entry: Entry | None = None

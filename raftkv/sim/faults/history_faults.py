@@ -36,7 +36,7 @@ class ClockJump(NamedTuple):
 
 
 class HistoryFaults:
-    """Clock and archive faults. They are recorded, so that the history checks can allow for them."""
+    """Clock and archive faults, with a record of those that the history checks must allow for."""
 
     def __init__(self, injector: FaultInjector) -> None:
         self._injector = injector
@@ -46,8 +46,7 @@ class HistoryFaults:
         # Servers whose archive was corrupted or lost.
         self.corrupted_servers: set[str] = set()
 
-        # Servers that may have dropped changes, because they were low on disk space or their archive was
-        # blocked.
+        # Servers that may have dropped changes because of low disk space or a blocked archive.
         self.degraded_servers: set[str] = set()
 
     def inject_jump_clock(self) -> None:
@@ -136,7 +135,6 @@ class HistoryFaults:
         cut_links = injector.network.cut_links(injector.network.node_links(follower.name))
         duration_ms = injector.random.uniform(3_000, 8_000)
         self._world.record_timeline_event(follower.name, "is cut off for long")
-        # Take two snapshots, because a node retains its log back to the older of its two newest snapshots.
         for before_healing_ms in (1_000, 500):
             injector.call_later(duration_ms - before_healing_ms, self._take_snapshots)
         injector.call_later(duration_ms, partial(injector.heal_links, cut_links))

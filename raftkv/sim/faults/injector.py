@@ -110,8 +110,8 @@ class FaultInjector:
     ) -> None:
         """Disrupt ``server`` right after the current event, without any simulated time passing.
 
-        This also increments the given coverage counter. It is skipped if the server's current process has
-        exited by then, or fault injection has stopped.
+        The coverage counter ``counter_name`` counts the disruptions. Nothing happens if the server's current
+        process has exited by then, or fault injection has stopped.
         """
         process_number = server.process_number
 

@@ -1,7 +1,6 @@
 """Faults that hit a leader at the worst possible time, such as just after an election or a commit.
 
-Each ``inject_NAME`` method starts the fault "NAME". Durations are random multiples of the simulation's
-settings, such as the election timeout or the mean duration of a fault.
+Each ``inject_NAME`` method starts the fault "NAME".
 """
 
 from __future__ import annotations
@@ -96,12 +95,14 @@ class LeaderFaults:
             name, self._injector.random.choice((self._injector.cut_power, self._cut_outgoing_or_all_links))
         )
 
-    def _maybe_fail_after_election_or_commit(self, name: NodeId, fail: Callable[[SimServer], object]) -> None:
+    def _maybe_fail_after_election_or_commit(
+        self, name: NodeId, disrupt: Callable[[SimServer], object]
+    ) -> None:
         if self._world.now_ms < self._fail_on_progress_until_ms:
             self._injector.disrupt_after_current_event(
                 self._injector.servers_by_name[name],
                 counter_name="fault after an election or commit",
-                disrupt=fail,
+                disrupt=disrupt,
             )
 
     def _cut_outgoing_or_all_links(self, server: SimServer) -> None:
@@ -112,7 +113,7 @@ class LeaderFaults:
     def inject_reelect_leader(self) -> None:
         """Partition a leader until another node is elected, and then transfer leadership back to it.
 
-        The replicated clock must not count the time that it spent partitioned.
+        The time that the leader spent partitioned must not count as cluster time.
         """
         leader = self._injector.pick_leader_for_failover()
         cut_links = self._network.cut_links(self._list_outgoing_and_incoming_links(leader))
@@ -140,9 +141,9 @@ class LeaderFaults:
                 )
 
     def inject_stale_leader(self) -> None:
-        """Keep a leader from noticing that it has been deposed. Reads through it must fail.
+        """Make a leader notice as late as possible that it has been deposed. Reads through it must fail.
 
-        This tests leader leases, and that the replicated clock advances only under a working leader.
+        This tests leader leases and cluster time, which both depend on when the leader notices.
         """
         leader = self._injector.pick_leader_for_failover()
         variants: list[Callable[[SimServer], None]] = [
@@ -195,9 +196,9 @@ class LeaderFaults:
             self._network.disconnect(leader.name, other.name, notified=[other.name])
 
     def _restart_followers_during_lease(self, leader: SimServer) -> None:
-        """Test that restarted followers still honor their lease grants: promises to elect no other leader.
+        """Test that restarted followers still honor their vote leases: promises to elect no other leader.
 
-        1. Some followers are partitioned from the leader until their grants expire. The leader's lease now
+        1. Some followers are partitioned from the leader until their vote leases expire. The leader lease now
            depends on the remaining followers.
         2. The leader is partitioned completely, and the remaining followers are restarted.
         3. The followers of step 1 are notified that the leader is lost, so that they start an election.
@@ -207,7 +208,7 @@ class LeaderFaults:
         # Leave the leader a majority if possible, so that it can keep renewing its lease.
         max_partitioned = max(1, (len(others) - 1) // 2)
         partitioned = random.sample(others, random.randint(1, max_partitioned))
-        # A little longer than a lease, so that the grants of the partitioned followers expire.
+        # Long enough for the vote leases of the partitioned followers to expire.
         delay_ms = random.uniform(1.1, 1.4) * self._plan.timing.lease_ms
         links = self._list_outgoing_and_incoming_links(leader)
         partitioned_names = [server.name for server in partitioned]

@@ -1,4 +1,4 @@
-"""A fault that tries to provoke a stale read, by cutting off the leader and one peer from the majority.
+"""A fault that tries to provoke a stale read, by partitioning the leader and one peer from the majority.
 
 The majority elects a new leader and commits writes. The peer's ``ReadIndex`` requests still reach the old
 leader, which must not take them as proof that it still leads.
@@ -30,7 +30,10 @@ class MinorityReadFaults:
         self._network = injector.network
 
     def inject_minority_reads(self) -> None:
-        """Partition a leader with one peer. If none is suitable, try to add a learner for next time."""
+        """Partition a leader and one of its peers from the other nodes.
+
+        If no peer is suitable and there are spare servers, try to add a learner for next time.
+        """
         leader = self._injector.pick_leader_for_failover()
         assert leader.consensus is not None
         membership = leader.consensus.membership

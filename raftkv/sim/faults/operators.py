@@ -79,7 +79,6 @@ class MemberReplacer:
         """Request the next membership change, and poll until the server is a voter again."""
         server = self.server_being_replaced
         assert server is not None
-        # The last committed membership.
         membership = self._safety_checker.committed_membership
         if not membership.is_joint:
             if server.starts_as_new_member and server.name in membership.voters:

@@ -32,7 +32,7 @@ class ProcessFaults:
         self._injector.pick_running_server().cut_power(self._injector.random.choice(list(TornWriteMode)))
 
     def inject_power_cut_in_write(self) -> None:
-        """Make a server lose power within its next few file system calls."""
+        """Make a server lose power within its next few mutating file system calls."""
         server = self._injector.pick_running_server()
         server.files.calls_until_power_cut = self._injector.random.randrange(_POWER_CUT_WITHIN_CALLS)
 

@@ -21,8 +21,7 @@ _FaultRates = tuple[tuple[str, float], ...]
 
 CLUSTER_SIZES = (1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7)
 
-# Kinds of faults in addition to ``plan.FAULTS``. Each kind is implemented and documented by the method
-# ``inject_<kind>`` in this package.
+# Kinds of faults that the optional features add. Each is implemented by a method ``inject_<kind>``.
 GRAY_FAULTS = ("hung_disk", "limit_bandwidth")
 DISK_REPLACEMENT_FAULTS = ("lost_disk", "restore_old_disk")
 LOG_TAIL_FAULTS = ("shortened_segment", "missing_segment", "zeros_after_stop")
@@ -39,13 +38,13 @@ SLOW_MEMBER_TRIAL = "slow_member"
 # A node's total memory in low-memory runs. The log's share of it is 20 kB.
 LOW_MEMORY_BYTES = 480_000
 
-# Choices for ``FeaturesPlan.work_limits``, which cap how much one command may read and change. A range
-# operation costs ``RANGE_COST`` plus the cost of its rows.
+# Choices for ``FeaturesPlan.work_limits``, which cap how much one command may read and change, in steps
+# (``cost.py``). A range operation costs ``RANGE_COST`` plus the cost of its rows.
 WORK_LIMIT_CHOICES = (
     (DEFAULT_WORK_LIMIT,),  # allows every command
     (50, RANGE_COST + 60),  # allows few or no range operations
-    (RANGE_COST + 30, RANGE_COST + 80, 2 * RANGE_COST + 100),  # allows one range operation
-    (RANGE_COST + 60, DEFAULT_WORK_LIMIT),  # mixes a low limit with the maximum
+    (RANGE_COST + 30, RANGE_COST + 80, 2 * RANGE_COST + 100),  # allows one or two range operations
+    (RANGE_COST + 60, DEFAULT_WORK_LIMIT),  # mixes a low limit with the default
 )
 
 # Minimum disk timeout, as a multiple of the mean fsync time. With a shorter timeout, healthy disks would
@@ -378,7 +377,7 @@ def maybe_add_advanced_kv_operations(plan: SimulationPlan, random: Random) -> Si
     compactions = "compact", _draw_fault_rate(random, plan.timing, per_timeout=(0.3, 3))
     faults = (*plan.fault_rates, compactions)
     if random.random() < 0.4:
-        # Pause commands after every one or two keys, and inject crashes and snapshots in those pauses.
+        # Make most processes yield after every one or two keys, and inject crashes and snapshots there.
         features = replace(features, slice_rows=(1, 2, 1, SLICE_ROWS))
         faults += (("strike_in_slice", _draw_fault_rate(random, plan.timing, per_timeout=(0.3, 2))),)
     return replace(plan, features=features, fault_rates=faults)

@@ -316,7 +316,7 @@ def _measure_log_bytes(server: SimServer) -> int:
 
 
 def _reports_no_full_logs(server: SimServer) -> bool:
-    """Return whether ``server`` accepts the leader's entries, and knows of no member with a full log."""
+    """Return whether no full log pauses replication to ``server`` or blocks its writes."""
     node = server.node
     if node is None or node.replica.node.is_replication_paused:
         return False
@@ -374,7 +374,7 @@ def _wait_until_healthy(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> 
 
     # A slow write may have begun before the faults ended.
     sim.run_until(sim.recovery_timeout_ms, lambda: not any(map(_is_disk_busy, servers)), servers)
-    # After a hang, a node counts as slow for a time that is longest on the slowest clock. Allow one more disk
+    # After a hang, the node with the slowest clock is the last to count as healthy again. Allow one more disk
     # timeout for message delivery.
     slowest_clock_rate = 1 - sim.plan.clock_drift
     disk_timeouts_to_wait = _SLOW_STATUS_DISK_TIMEOUTS / slowest_clock_rate + 1

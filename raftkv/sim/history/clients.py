@@ -40,7 +40,7 @@ _WATCH_DURATION_S = 0.2
 # Tolerance for times in runs without clock jumps.
 _ROUNDING_TOLERANCE_MS = 2.0
 
-# Tolerance for times in runs with clock jumps. Nodes can't tell a smaller backward jump from a delayed write.
+# Tolerance for times in runs with clock jumps. Nodes can't tell a small backward jump from a delayed write.
 _JUMP_TOLERANCE_MS = 2_500.0
 _HTTP_INTERNAL_ERROR = 500
 _PAGE_SIZE = 1000
@@ -188,7 +188,7 @@ class HistoryCheckingClient:
         return -inf, inf
 
     def _are_timestamps_reliable_since(self, since_ms: float) -> bool:
-        """Return whether the timestamps in the stored history are correct despite the clock jumps.
+        """Return whether the stored history's timestamps since ``since_ms`` are reliable despite clock jumps.
 
         That requires a single Raft group, because each has its own clocks. It also requires that no backward
         jump went undetected, which can happen while there is no leader.
@@ -317,6 +317,7 @@ class HistoryCheckingClient:
         """Request a diff since ``reading`` from several members concurrently, and check the responses.
 
         Unless a write is applied in the meantime, all members must resolve ``reading`` to the same state.
+        Members that reject the request or don't respond are skipped.
         """
         requested_at_ms = self._world.now_ms
         query = {**selector.query_params, "from": _format_point_in_time(reading)}
@@ -424,7 +425,7 @@ class HistoryCheckingClient:
         model = self._model
         if isinstance(to, DiffSummary):
             target = to.since
-            unchanged_since = to.until
+            preview_point = to.until
             preview_params = {"unchanged_since": to.until.text}
         else:
             target = self._resolve_point_in_time(
@@ -432,9 +433,9 @@ class HistoryCheckingClient:
             )
             # Without a preview, keys are skipped if they change after the request. That point in time isn't a
             # parameter of the request, so it needs no text.
-            unchanged_since = model.make_point_during_request(text="", requested_at_ms=requested_at_ms)
+            preview_point = model.make_point_during_request(text="", requested_at_ms=requested_at_ms)
             preview_params = {}
-        rollback = PendingRollback(selector.covers, target, unchanged_since, requested_at_ms)
+        rollback = PendingRollback(selector.covers, target, preview_point, requested_at_ms)
         model.pending_rollbacks.append(rollback)
         pages = await self._fetch_all_pages(
             server, "POST /v1/rollback", {**selector.query_params, "to": target.text, **preview_params}

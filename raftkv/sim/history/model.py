@@ -29,7 +29,7 @@ _UNIQUE_PREFIX_BYTES = 12
 
 
 class ObservedVersion(NamedTuple):
-    """A version of a key as returned by a member."""
+    """A version of a key as returned by a member. A key that didn't exist is represented by None instead."""
 
     revision: int
     value: bytes
@@ -129,8 +129,7 @@ class HistoryModel:
     def __init__(self, world: SimWorld) -> None:
         self._world = world
 
-        # The versions of each key, oldest first. Index 0 is a placeholder for the time before the first
-        # write.
+        # The versions of each key, oldest first. Index 0 is a placeholder that precedes the first write.
         self.versions_by_key: dict[bytes, list[KeyVersionRecord]] = {}
         self.pending_rollbacks: list[PendingRollback] = []
 

@@ -1,7 +1,7 @@
 """The randomized plan of a history simulation. A typical run omits most faults and features (swarm testing).
 
-An *archive* is the file in which a node stores the history of its keys. The workload writes two main kinds of
-keys: a few long-lived *settings*, and many large, short-lived *jobs*.
+An *archive* is the file in which a node stores the history of its keys. The workload writes a few long-lived
+keys and, in some plans, many large, short-lived keys, most of which are queue jobs.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from typing import NamedTuple
 LARGE_ARCHIVE_BYTES = 1 << 30
 # An archive of this size evicts history only if its disk is low on space, and then retains almost nothing.
 MEDIUM_ARCHIVE_BYTES = 4 << 20
-# An archive of this size fits the history of small settings, but not the history of jobs.
+# An archive of this size fits the history of long-lived keys with small values, but not the history of jobs.
 SMALL_ARCHIVE_BYTES = 192 << 10
 
-# Faults that damage a node's history, or leave gaps in it. See ``inject_<name>`` in ``history_faults.py``.
+# Clock jumps, and faults that cost a node some of its history. See ``history_faults.py``.
 HISTORY_FAULTS = ("jump_clock", "flip_archive_bits", "lose_archive", "miss_changes")
 # Faults from the same module that hinder an archive for only a few seconds.
 TRANSIENT_FAULTS = ("short_of_space", "block_archive", "slow_archive")
@@ -30,16 +30,16 @@ class HistoryPlan:
     """The plan of a history simulation. The default is a healthy cluster that retains its entire history."""
 
     duration_ms: float = 20_000.0
-    # The number of nodes in the first (home) cluster.
+    # The number of nodes in the first (home) group.
     node_count: int = 3
 
     # Archive size limits, assigned to the servers round-robin. 0 means no archive.
     archive_limits_bytes: tuple[int, ...] = (LARGE_ARCHIVE_BYTES,)
     # How long an archive retains changes.
     archive_retention_ms: float = 86_400_000.0
-    # Choices for the log size that triggers a snapshot (0: never). Each cluster draws one.
+    # Choices for the log size that triggers a snapshot (0: never). Each group draws one.
     snapshot_bytes_choices: tuple[int, ...] = (0,)
-    # The size of a setting's value.
+    # The value size for plain puts of long-lived keys.
     value_bytes: int = 20
 
     # Whether the workload includes jobs, and keys with a lease.
@@ -50,7 +50,7 @@ class HistoryPlan:
     # (kind, faults per second) pairs, as in ``SimulationPlan``.
     fault_rates: tuple[tuple[str, float], ...] = ()
 
-    # Whether a second group (cluster) joins the store, and takes over some shards.
+    # Whether a second group joins the store, and takes over some shards.
     adds_second_group: bool = False
 
     # Whether the second group is removed from the store and then added again.
@@ -58,7 +58,7 @@ class HistoryPlan:
     # Whether a group is restored from a backup.
     restores_group: bool = False
 
-    # Whether a spare server replaces a member of the home cluster.
+    # Whether a spare server replaces a member of the home group.
     replaces_member: bool = False
 
     # Whether the disks are small. If so, the nodes check their free space more often.
@@ -87,13 +87,13 @@ def draw_plan(random: Random) -> HistoryPlan:
     evicts_jobs = _ArchiveSizeProfile(
         (SMALL_ARCHIVE_BYTES, SMALL_ARCHIVE_BYTES, LARGE_ARCHIVE_BYTES), value_bytes=20, has_jobs=True
     )
-    # Some archives are disabled, or too small even for the settings.
-    evicts_settings = _ArchiveSizeProfile(
+    # Some archives are disabled, or too small even for the long-lived keys.
+    evicts_long_lived_keys = _ArchiveSizeProfile(
         (0, 64 << 10, 96 << 10, LARGE_ARCHIVE_BYTES, LARGE_ARCHIVE_BYTES),
         value_bytes=1_500,
         has_jobs=chance(0.3),
     )
-    profile = random.choice((evicts_nothing, evicts_jobs, evicts_settings))
+    profile = random.choice((evicts_nothing, evicts_jobs, evicts_long_lived_keys))
 
     fault_kinds = [kind for kind in HISTORY_FAULTS if chance(0.4)]
     fault_kinds += [kind for kind in _GENERAL_FAULTS if chance(0.2)]

@@ -31,14 +31,14 @@ _MAX_FILL_RATIO = 0.8
 _ChangeId = tuple[int, bytes]
 
 
-async def check_recovery(clusters: HistoryGroupRegistry, workload: HistoryWorkload) -> None:
+async def check_recovery(registry: HistoryGroupRegistry, workload: HistoryWorkload) -> None:
     """Wait until all groups have recovered. Raises ``LivenessViolation`` or ``InvariantViolation``."""
-    for group in clusters.live_groups.values():
+    for group in registry.live_groups.values():
         assert isinstance(group, HistorySimGroup)
-        members = [server for server in clusters.list_member_servers() if server in group.servers.values()]
+        members = [server for server in registry.list_member_servers() if server in group.servers.values()]
         # The simulation's clock starts at 0, so no change can get older than this.
-        max_change_age_ms = clusters.world.now_ms + _RECOVERY_TIMEOUT_S * 1000
-        changes_may_expire = clusters.plan.archive_retention_ms < max_change_age_ms
+        max_change_age_ms = registry.world.now_ms + _RECOVERY_TIMEOUT_S * 1000
+        changes_may_expire = registry.plan.archive_retention_ms < max_change_age_ms
         checker = _RecoveryChecker(
             group, members, workload.possibly_purged_keys, changes_may_expire=changes_may_expire
         )
@@ -52,7 +52,7 @@ async def check_recovery(clusters: HistoryGroupRegistry, workload: HistoryWorklo
 
 
 class _RecoveryChecker:
-    """Finds the reasons why the members of one group (cluster) haven't recovered yet.
+    """Finds the reasons why the members of one group haven't recovered yet.
 
     The history of ``possibly_purged_keys`` may have been erased on request. If changes may expire during the
     run, the archives aren't compared, because each member removes expired changes at a different time.
@@ -82,7 +82,7 @@ class _RecoveryChecker:
         return next(self._iter_problems(), None)
 
     def _scrub_and_summarize_archive(self, server: SimServer) -> str | None:
-        """Add ``server`` to ``_archive_summaries``, or return the reason why it isn't ready for that."""
+        """Add the server's archive, if any, to ``_archive_summaries``, or return why it isn't ready yet."""
         if server.node is None or server.name not in self._group.safety_checker.committed_membership.voters:
             return f"{server.name} isn't a running voter"
         if (archive := server.node.database.archive) is None:
@@ -150,7 +150,7 @@ class _RecoveryChecker:
                 yield f"{server.name} lacks {len(missing)} changes that {peer.name} has: {max(missing)}"
 
     def _iter_unreported_losses(self, server: SimServer) -> Iterator[str]:
-        """Yield a problem if all members lack a change, but ``server`` doesn't warn about it."""
+        """Yield a problem if all members lack an unpurged change, but ``server`` doesn't warn about it."""
         missing_per_member = map(self._find_missing_changes, self._archive_summaries.values())
         lost = self._exclude_purged(set.intersection(*missing_per_member))
         # Only long-lived keys count. The other keys' history is expected to be evicted.

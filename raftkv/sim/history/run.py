@@ -2,8 +2,8 @@
 
 First, users read and write while faults are injected and an operator reconfigures the store. In this phase, a
 member may always respond that it lacks the requested history. Then the faults end, and the final checks
-require every member to serve the history of the long-lived keys, unless it had a legitimate reason to lose
-it.
+require every member to recover (``recovery.py``) and to serve the history of the long-lived keys, unless it
+had a legitimate reason to lose it.
 """
 
 from __future__ import annotations
@@ -97,7 +97,8 @@ class HistorySimulation:
     async def run_scenario(self) -> None:
         self.clusters.sockets.faults = _SOCKET_FAULTS
         user_tasks = [
-            self.clusters.start_client_task(user_loop) for user_loop in self.workload.create_request_loops()
+            self.clusters.start_client_task(request_loop)
+            for request_loop in self.workload.create_request_loops()
         ]
         operator_task = self.clusters.start_client_task(self.operators.run())
         await asyncio.sleep(self.plan.duration_ms / 1000)
@@ -184,7 +185,7 @@ class HistorySimulation:
         return max(self.operators.history_discarded_at_ms, 0.0) + _CLOCK_MARGIN_MS
 
     def _may_have_lost_history_to_faults(self) -> bool:
-        """Return whether some group has a damaged archive, and possibly no complete one to repair it."""
+        """Return whether the only copy of a change may have been in a damaged archive, or been dropped."""
         for group in self.clusters.running_groups:
             damaged_servers = group.faults.history.corrupted_servers | group.faults.history.degraded_servers
             # A server that joins late or installs a snapshot never applies some of the changes.

@@ -129,7 +129,7 @@ class HistoryWorkload:
         self.submit_write(key, command)
 
     async def write_short_lived_key(self) -> None:
-        """Add a job and delete the previous one, or create a session key that expires soon."""
+        """Create a session key that expires soon, or add job N and delete job N - 1 if it exists."""
         self._short_lived_key_count += 1
         if self._random.random() < _SESSION_WRITE_PROBABILITY:
             key = _SESSIONS_SELECTOR.key_or_prefix + b"%03d" % self._short_lived_key_count

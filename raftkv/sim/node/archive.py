@@ -30,7 +30,7 @@ class ArchiveContentsSummary(NamedTuple):
     after_revision: int
     # The (revision, key) of every change that isn't in a gap (a part of the history that was removed).
     changes: set[tuple[int, bytes]]
-    # The highest revision that ``ArchiveFile.evict_hot_key_changes`` has evicted, or 0.
+    # The highest revision up to which a single key's history is missing because it was evicted, or 0.
     last_trimmed_revision: int
     size_bytes: int
 

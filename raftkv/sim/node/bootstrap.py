@@ -103,13 +103,13 @@ def bootstrap_cluster(
         for name in voters
     ]
     new_cluster = build_initial_cluster_state(initial_members, plan.cluster_id, plan.former_cluster_ids)
-    for name, (files, expected_state) in disks.items():
+    for name, (files, expected_disk) in disks.items():
         initial_state = new_cluster if name in voters else replace(new_cluster, entries=())
         initialize_log(files, DATA_DIRECTORY, identities[name], initial_state)
-        expected_state.cluster_id = plan.cluster_id
+        expected_disk.cluster_id = plan.cluster_id
         if initial_state.entries:
-            expected_state.hard_state = HardState(Term(1), None)
+            expected_disk.hard_state = HardState(Term(1), None)
             entries = enumerate(initial_state.entries, start=1)
-            expected_state.entries = [
+            expected_disk.entries = [
                 Entry(Index(index), Term(1), kind, time_ms=0, data=data) for index, (kind, data) in entries
             ]

@@ -35,11 +35,10 @@ class ClusterContext:
     # Called when an initial member has created its log.
     on_log_created: Callable[[], None]
 
-    # Called at each step of snapshot I/O. The second argument is True if the snapshot is being sent or
-    # received, and False if it is being taken.
+    # Called for snapshot messages, and after the calls of most I/O threads. The second argument is True for a
+    # step of a snapshot transfer, and False for local work, such as writing a snapshot.
     on_snapshot_step: Callable[[NodeId, bool], None]
 
-    # Called when a node has applied one slice (part) of a large entry, but not yet the whole entry.
     on_entry_partly_applied: Callable[[NodeId], None]
 
     # Returns whether an injected fault explains why a node can't join. If so, it also handles the rejection.

@@ -376,7 +376,7 @@ class SimPeerTransport:
         return response
 
     def _maybe_inject_transfer_fault(self) -> None:
-        """Give the faults that target snapshot transfers a chance to hit this server."""
+        """Give the fault injector a chance to disrupt this server during a snapshot transfer."""
         is_transfer = True
         self._context.on_snapshot_step(self.server.name, is_transfer)
 

@@ -90,14 +90,14 @@ class SimServer:
         self,
         name: NodeId,
         context: ClusterContext,
-        setup_hooks: ProcessSetupHooks,
+        simulation: ProcessSetupHooks,
         servers: Mapping[NodeId, SimServer],
         expected_disk: ExpectedDiskState,
     ) -> None:
         """Create a server that is down. ``servers`` will contain all servers of the cluster."""
         self.name = name
         self.context = context
-        self.simulation = setup_hooks
+        self.simulation = simulation
         self.servers = servers
         self.expected_disk = expected_disk
         self.files = SimFileSystem(context.world.random, self._on_directory_synced)
@@ -115,7 +115,7 @@ class SimServer:
         self.resumed_at_ms = 0.0
 
         self.extra_fsync_delay_ms = 0.0
-        # Faults use these gates to make all fsyncs hang, or only those of snapshots.
+        # Faults use these gates to make all fsyncs hang, or only the thread that writes snapshots.
         self.fsync_gate = FsyncGate(context.world, name, self.run_in_thread)
         self.snapshot_gate = FsyncGate(context.world, name, self.run_in_thread)
 
@@ -162,8 +162,7 @@ class SimServer:
         self.is_up = True
         self.is_stopping = False
         self.is_listening = False
-        # Clamping gives a third of the clocks the maximum drift, the worst case for code that relies on
-        # clocks.
+        # Clamping gives a third of the clocks the maximum drift, the worst case for time-dependent code.
         drift_fraction = max(-1.0, min(world.random.uniform(-1.5, 1.5), 1.0))
         clock_rate = 1 + plan.clock_drift * drift_fraction
         self.loop = self.simulation.make_loop(self.name, clock_rate, self._estimate_total_fsync_s)
@@ -252,8 +251,7 @@ class SimServer:
         try:
             startup = load_startup_state(config, self.files, identity, self.machine)
 
-            # Bypass ``Config.effective_work_budget``, which doesn't accept the smallest limits that are
-            # simulated.
+            # Set the limit directly, because ``Config.effective_work_budget`` would increase a small one.
             self.machine.work_limit = work_limit
         except PowerCut:
             self.expected_disk.record_interrupted_startup(
@@ -403,10 +401,7 @@ class SimServer:
         return DiskCopy(self.files.copy_durable_files(), self.expected_disk.copy())
 
     def replace_disk(self, disk: DiskCopy | None, *, is_detectable_by_all: bool) -> None:
-        """Replace the disk with ``disk``, or with an empty disk if None. The server must be down.
-
-        ``is_detectable_by_all`` means that all members can detect the replacement.
-        """
+        """Replace the disk with ``disk``, or with an empty disk if None. The server must be down."""
         disk = disk or DiskCopy({}, ExpectedDiskState(self.expected_disk.committed_entries))
         self.files.replace_all_files(disk.files)
         self.archive.delete()
@@ -563,8 +558,8 @@ class SimServer:
     def check_state_machine(self, *, full_state: bool) -> None:
         """Compare the state machine with a reference that has applied the same batches.
 
-        With ``full_state``, compare the entire state, and not only the revision and checksum. While an entry
-        is partly applied, check instead that no partial command is visible.
+        With ``full_state``, compare the entire state, and not only summary values such as the revision and
+        checksum. While an entry is partly applied, check instead that no partial command is visible.
         """
         assert self.node is not None
         reference = self.context.reference_checker

@@ -1,6 +1,6 @@
 """Instruments the client library, to record the calls of the user's code under test and to trigger faults.
 
-Calls are recorded in the run's human-readable timeline, and in the history that is checked for
+Calls are recorded in the run's human-readable timeline, and in a history that the user can check for
 linearizability. The nodes' state machine is observed too, to detect a write that is applied although the
 client has reported otherwise.
 
@@ -67,7 +67,10 @@ _cached_signature = cache(inspect.signature)
 
 @contextmanager
 def observe_client_calls() -> Iterator[None]:
-    """Patch the observers in during the block. Patching classes also covers a program's own clients."""
+    """Install the observers for the duration of the block.
+
+    Methods are patched on their classes, so that clients which a program creates itself are observed too.
+    """
     client_observers: list[tuple[object, str, Method]] = [
         # Workers call the user's function through ``_capture_error``.
         (lifecycle, "_capture_error", _observe_worker_function),
@@ -166,7 +169,7 @@ async def _observe_request(
 
 
 async def _observe_retrying_call(process_loop: ProgramLoop, original: Method, call: RetryingCall[Any]) -> Any:
-    """Record writes that the client reports as not applied.
+    """Record a write with a client-generated idempotency key if it is reported as not applied.
 
     Failed requests pass through ``RetryingCall.run``, including those that were sent over a WebSocket.
     """
@@ -185,7 +188,7 @@ async def _observe_retrying_call(process_loop: ProgramLoop, original: Method, ca
 def _observe_idempotent_command(
     original: Method, state: Any, idempotency_key: str | SequencedKey, *args: Any
 ) -> Sliced[Any]:
-    """Execute a command in a node's state machine, and record it as applied if it changed the store."""
+    """Execute a command on a node. Record its client-generated idempotency key if the store changed."""
     revision_before = state.store.revision
     result = yield from original(state, idempotency_key, *args)
     if isinstance(idempotency_key, SequencedKey) and state.store.revision > revision_before:

@@ -33,21 +33,22 @@ class FailureReporter(Protocol):
 class ConditionChecker:
     """Holds and evaluates the conditions of one run.
 
-    With ``shows_variables``, the run's report also shows each change of their variables, which is slow.
+    With ``shows_variables``, the run's timeline also shows each change of their variables, which is slow.
     """
 
     def __init__(self, run: FailureReporter, *, shows_variables: bool) -> None:
         self.always_conditions: list[ConditionFunction] = []
         self.eventually_conditions: list[ConditionFunction] = []
 
-        # While this is set, calls to the test's fake services bypass the network, and need no ``await``.
+        # True while a condition function is called, but not while an async condition is awaited. When set,
+        # calls to the test's fake services bypass the network, and need no ``await``.
         self.is_calling_condition = False
         self._run = run
         # Variable name -> its last formatted value. None if variables aren't shown.
         self._recorded_values: dict[str, str] | None = {} if shows_variables else None
 
     def record_variable_changes(self, process_name: str) -> None:
-        """Report each closure variable that has changed, and attribute the change to the process."""
+        """Add changes of the conditions' closure variables to the timeline, as actions of the process."""
         if self._recorded_values is None:
             return
         for condition in (*self.always_conditions, *self.eventually_conditions):

@@ -39,7 +39,7 @@ _FAULTS_BY_TRIGGER = {
     "time": (*_PROCESS_FAULTS, *_NODE_FAULTS, "slow", "restart_all"),
     # Any process makes a call or sleeps.
     "step": (*_PROCESS_FAULTS, *_PROCESS_FAULTS, *_NODE_FAULTS, "slow", "restart_all"),
-    # The same, for a process that holds a lock or is a leader.
+    # A process gets a lock or leadership, takes a step while holding one, or gains or loses partitions.
     "holding": _PROCESS_FAULTS,
     # The cluster commits an entry while a process waits for a write.
     "commit": ("kill_leader", "pause_leader", "outage", "isolate", "kill"),
@@ -263,7 +263,7 @@ class ProgramFaultInjector:
         """
         random = self._random
         ttls_ms = self._ttls_ms or [_CLIENT_TIMEOUT_MS]
-        # The unit is a TTL two times out of three.
+        # If a TTL has been recorded, the unit is a TTL two times out of three.
         unit_ms = random.choice((random.choice(ttls_ms), random.choice(ttls_ms), _CLIENT_TIMEOUT_MS))
         min_factor, max_factor = random.choice(((0.0, 1.0), (1.0, 2.0), (1.0, 2.0), (2.0, 4.0)))
         return unit_ms * random.uniform(min_factor, max_factor)
@@ -352,7 +352,7 @@ class ProgramFaultInjector:
         self._schedule_repair(reconnect)
 
     def _inject_slow(self, host: SimProcess | SimServer) -> None:
-        """Temporarily delay the network traffic of ``host``."""
+        """Temporarily delay the network traffic of ``host``, except for traffic between nodes."""
         delays_ms = self._run.sockets.host_delays_ms
         delays_ms[host.name] = _draw_log_uniform(self._random, _MIN_NETWORK_DELAY_MS, _MAX_NETWORK_DELAY_MS)
 
@@ -460,8 +460,8 @@ class ProgramFaultInjector:
 def _draw_faults(random: Random, refusal_random: Random) -> dict[_TriggerOccurrence, _DrawnFault]:
     """Draw the faults of a run.
 
-    An occurrence has at most one fault. Reordering the draws would change the faults of every run. The
-    "refusal" fault has its own generator, which makes it independent of the other draws.
+    An occurrence has at most one fault. Reordering the draws would change which faults a seed produces. The
+    "refusal" fault has its own generator, so that it doesn't shift the other draws.
     """
     faults: dict[_TriggerOccurrence, _DrawnFault] = {}
 

@@ -1,4 +1,4 @@
-"""Compact formatting of values, calls and results for the story (step-by-step report) of a run.
+"""Compact formatting of values, calls and results for the timeline of a run.
 
 Sets are sorted and memory addresses are removed, because both would otherwise vary between Python processes.
 """

@@ -1,8 +1,8 @@
 """Recording of the programs' gets, puts and deletes as an operation history for ``raftkv verify``.
 
 The checker must see every write to a key. A key is therefore *untracked*, and omitted, if it may also change
-in another way: through a transaction, a batch, a range delete or expiry. The store's revisions are omitted
-for the same reason.
+in another way, for example through a transaction, a batch, a range delete or expiry. The store's revisions
+are omitted for the same reason.
 """
 
 from __future__ import annotations
@@ -26,10 +26,9 @@ KeyRange = tuple[bytes, bytes | None]
 
 @dataclass(slots=True, eq=False)
 class RecordedClientCall:
-    """A call to an ``AsyncClient`` method.
+    """A call to a method of ``AsyncClient`` or ``AsyncTxnBuilder``.
 
-    ``finished_at_s`` is ``inf`` until the call returns or raises. ``result`` is its return value or
-    exception.
+    ``finished_at_s`` is ``inf`` until the call ends. ``result`` is its return value or exception.
     """
 
     process: str

@@ -126,7 +126,7 @@ class SimProcess:
     async def _call_main(self) -> BaseException | None:
         """Run the process's function, and return the error if it crashes as expected (``RaftkvError``).
 
-        Any other exception fails the run, except for a successful ``SystemExit``.
+        Any other exception fails the run, except for ``KeyboardInterrupt`` and a successful ``SystemExit``.
         """
         try:
             awaitable = self._main(self._program_run.new_client())

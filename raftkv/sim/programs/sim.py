@@ -17,7 +17,7 @@ from raftkv.verify.history import Operation
 
 C = TypeVar("C", bound=ConditionFunction)
 
-# Longer than a simulated outage, unless the program uses TTLs of minutes, to which outages are scaled.
+# Long enough to outlast a simulated outage, unless the program uses TTLs of minutes: outages scale with TTLs.
 _CLIENT_TIMEOUT_S = 600.0
 
 
@@ -66,7 +66,6 @@ class Sim:
             ValueError: The name is in use.
         """
         _require_function(function, f"sim.process({name!r}, worker), not worker(...)")
-        # Reserve the name, and give it a lane in the run's timeline (its *story*).
         self._run.add_timeline_participant(name)
         self._run.add_process(SimProcess(self._run, name, lambda client: function(client, *args, **options)))
 

@@ -36,14 +36,14 @@ _FINISH_TIMEOUT_MS = 120_000.0
 
 
 class _ThreeNodeGroupRegistry(SimGroupRegistry):
-    """Creates three-node groups without random faults."""
+    """Creates three-node groups without scheduled faults."""
 
     def draw_plan(self, random: Random, number: int, backup: GroupBackup | None) -> GroupPlan:
         return replace(super().draw_plan(random, number, backup), size=3, fault_rates=())
 
 
 class InitialShardingSimulation(ShardedSimulation):
-    """A store with two groups, whose only fault is the partition of the lagging nodes."""
+    """A store with two groups, each of which has one node partitioned while the store becomes sharded."""
 
     registry_class = _ThreeNodeGroupRegistry
 

@@ -160,7 +160,7 @@ class ReplicaAgreementChecker(ReferenceModelChecker):
     def check_batch_results(
         self, batch_index: int, time_ms: int, data: bytes, apply_result: ApplyResult | None
     ) -> None:
-        """Check a node's result, ``apply_result``, for the batch at ``batch_index`` (counted from 0)."""
+        """Check a node's result for the batch at ``batch_index`` (counted from 0)."""
         is_first_to_apply = batch_index == len(self._batch_results)
         if is_first_to_apply:
             self._batch_results.append(self.machine.apply(time_ms, data))
@@ -353,8 +353,8 @@ class SimGroupRegistry:
     @contextmanager
     def simulation_context(self) -> Iterator[None]:
         """Patch out real clocks for the duration of the block, and close the clients' loop on exit."""
-        # Two places depend on real clocks: large requests, to share CPU time, and restore confirmation, to
-        # choose a revision.
+        # Large requests read a real clock to share CPU time, and restore confirmation reads one to choose a
+        # revision.
         with (
             patch.object(large_requests, "perf_counter", lambda: 0.0),
             patch.object(

@@ -1,10 +1,10 @@
 """Simulated operators who restore Raft groups from backups, clone the sharded store, and relocate groups.
 
-A restored group serves nothing until an operator confirms the restore at the home cluster, the group that
-holds the shard table.
+A restored group rejoins the store once an operator confirms the restore at the home cluster, the group that
+maintains the shard table.
 
 The operators are as careless as the commands allow: each group's backup is from a different point in time,
-replaced clusters keep running, and an attempt to confirm a restore may omit some of the groups.
+replaced clusters may keep running, and an attempt to confirm a restore may omit some of the groups.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ _MEAN_BACKUP_INTERVAL_MS = 150.0
 _CLONE_COMMAND_COUNT = 9
 _CLONE_COMMAND_INTERVAL_MS = 150.0
 
-# Probability that an operator remembers to list a group's addresses in a confirmation.
+# Probability that an operator remembers to list a group's addresses in a confirmation. Groups that are
+# waiting to replace an old group aren't forgotten.
 _LIST_GROUP_PROBABILITY = 0.7
 
 
@@ -46,14 +47,14 @@ class _Placement(Enum):
 class RestoreWorkload:
     """Takes backups throughout a run, and performs restores, cloning and relocations at random times."""
 
-    def __init__(self, clusters: SimGroupRegistry, on_writes_lost: Callable[[bytes], None]) -> None:
+    def __init__(self, registry: SimGroupRegistry, on_writes_lost: Callable[[bytes], None]) -> None:
         """Create the workload.
 
         ``on_writes_lost`` is called with the shards whose writes a restore loses, as one byte per shard (like
         ``GroupShardState.served_shard_flags``).
         """
-        self._clusters = clusters
-        self._world = clusters.world
+        self._clusters = registry
+        self._world = registry.world
         self._on_writes_lost = on_writes_lost
         self._backups: dict[str, GroupBackup] = {}
 
@@ -96,7 +97,7 @@ class RestoreWorkload:
         """Back up a random group if it is ready for that, and schedule the next backup."""
         random = self._world.random
         group = random.choice(list(self._clusters.live_groups.values()))
-        # The home cluster may be backed up even before it is sharded, but not during a restore.
+        # If no restore is pending, the home cluster may be backed up even before it is sharded.
         is_initialized_home = group.name == HOME_GROUP_NAME and bool(group.cluster_id)
         if group.is_in_sharded_store or (is_initialized_home and not self.unconfirmed_groups):
             self._backups[group.name] = group.take_backup()

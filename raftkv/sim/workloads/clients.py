@@ -66,7 +66,7 @@ class ClientRequest:
     key: bytes
     is_read: bool
 
-    # The lowest revision that the response may have: the highest one acknowledged when the request started.
+    # The highest revision that had been acknowledged when the request started.
     min_revision: int
 
     commit_index_at_start: int

@@ -157,8 +157,8 @@ class CounterWorkload:
             counter.started_increments += 1
             self._sequence_numbers[client] += 1
             sequence_number = self._sequence_numbers[client]
-            # Cover both kinds of idempotency key: odd clients use "numbered keys", which the store tracks by
-            # client id and sequence number, and even clients use opaque strings.
+            # Cover both kinds of idempotency key: odd clients send a client id and a sequence number, and
+            # even clients send an opaque string.
             if client % 2 == 1:
                 idempotency_key = format_sequenced_key(
                     f"{client:032x}", seq=sequence_number, low_watermark=sequence_number

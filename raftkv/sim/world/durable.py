@@ -74,9 +74,9 @@ class ExpectedDiskState:
 
     # Whether the disk was replaced. Other nodes may not have noticed.
     is_replaced: bool = False
-    # Entries lost to a disk replacement or corruption repair, which still count towards a majority.
+    # The log from before a disk replacement or repair, whose entries still count towards a majority.
     lost_entries: list[Entry] = field(default_factory=list)
-    # Set when a startup has to remove corrupt data, and cleared when a startup succeeds.
+    # Set when a startup has to repair corrupt or missing data, and cleared when a startup succeeds.
     needs_startup_repair: bool = False
     # Where the log ended before the last repair, as far as the node knows.
     log_end_before_repair: LogEnd = NOTHING_LOST
@@ -200,7 +200,8 @@ class ExpectedDiskState:
     ) -> None:
         """Record that only ``file_names`` remain, which must include the newest ``required_count`` snapshots.
 
-        A corrupt snapshot that was quarantined (renamed) still counts as retained.
+        Snapshots that were discarded to free space are exempt. A corrupt snapshot that was quarantined
+        (renamed) still counts as retained.
         """
         original_names = {name.removesuffix(QUARANTINE_SUFFIX) for name in file_names}
         newest_names = sorted(self.snapshot_names)[-required_count:]
@@ -218,8 +219,8 @@ class ExpectedDiskState:
         """Record that the entries up to and including ``index`` are removed. Recovery must not need them.
 
         With snapshots at 100 and 200, only the entries up to 100 may go, because recovery falls back to the
-        older snapshot if the newer one is corrupt. The exception is if one of the ``queued_writes`` is about
-        to install a snapshot at ``index``.
+        older snapshot if the newer one is corrupt. That doesn't apply if a gap separates the older snapshot
+        from the log, or if one of the ``queued_writes`` is about to install a snapshot at ``index``.
         """
         is_installing_snapshot = any(
             write.boundary and write.boundary.index == index and self.is_backed_by_snapshot(write)

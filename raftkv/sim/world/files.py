@@ -92,7 +92,7 @@ class Inode:
     # Whether a fault has corrupted synced data.
     is_corrupt: bool = False
 
-    # The ``process_number`` of the process that has the file open for writing, or None if none has.
+    # The ``process_number`` of the process that opened the file for writing. Closing the file clears it.
     writer_process_number: int | None = None
 
     @property
@@ -460,7 +460,7 @@ class SimFileSystem:
         self.restore_free_space()
 
     def count_down_to_power_cut(self) -> None:
-        """Raise ``PowerCut`` if the countdown has reached zero. Precedes each mutation but ``allocate``."""
+        """Count a mutating call before it takes effect, and raise ``PowerCut`` if one is due."""
         if self.calls_until_power_cut > 0:
             self.calls_until_power_cut -= 1
         elif self.calls_until_power_cut == 0:
@@ -478,7 +478,7 @@ class SimFileSystem:
         self.was_space_ever_limited = True
 
     def shrink_disk(self, free_bytes: int) -> None:
-        """Shrink the disk to the server's data plus ``free_bytes``, and delete files made by ``allocate``.
+        """Shrink the disk to the server's data plus ``free_bytes``, and drop space reserved by ``allocate``.
 
         Unlike ``fill_disk``, this also reduces the total size that ``disk_usage`` reports.
         """

@@ -222,8 +222,7 @@ class SimNetwork:
     def _trace_message(self, envelope: Envelope) -> None:
         self.world.trace(format_envelope(envelope))
 
-        # Fast path: most messages are periodic. They are omitted from the probes, and from the run's
-        # human-readable account (``timeline_events``).
+        # Fast path: most messages are periodic, and these are left out of the probes and the timeline.
         if isinstance(envelope.message, _PERIODIC_MESSAGES):
             return
         if self.world.is_story_detailed:

@@ -51,7 +51,7 @@ class NetworkLoop(VirtualLoop):
         return await self.sockets.connect(self, host, protocol_factory())
 
     def client_transport(self) -> SimHttpTransport:
-        """Return the transport for an HTTP client on this loop (see ``transport.VirtualNetworkLoop``)."""
+        """Return the transport for an HTTP client on this loop (the ``VirtualNetworkLoop`` protocol)."""
         return SimHttpTransport()
 
     def kill(self) -> None:

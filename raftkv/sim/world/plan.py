@@ -245,8 +245,7 @@ class ScheduledFault:
     at_ms: float
     kind: str
 
-    # Each fault has its own seed, so that leaving one out doesn't change the random numbers with which the
-    # others start.
+    # Each fault has its own seed, so that omitting one fault doesn't affect how the others are seeded.
     seed: int
 
     def __str__(self) -> str:

@@ -254,8 +254,8 @@ class _OneWayPipe:
 class _SimSocket(asyncio.Transport):
     """One end of a connection."""
 
-    def __init__(self, network: SocketNetwork, loop: VirtualLoop, outgoing: _OneWayPipe) -> None:
-        _, peer_host = outgoing.hosts
+    def __init__(self, network: SocketNetwork, loop: VirtualLoop, outgoing_pipe: _OneWayPipe) -> None:
+        _, peer_host = outgoing_pipe.hosts
         super().__init__({"peername": (peer_host, 0)})
         self.loop = loop
         # The other end. None until a node accepts the connection, and after a fault or proxy severs it.
@@ -271,7 +271,7 @@ class _SimSocket(asyncio.Transport):
         self._network = network
         self._world = network.world
         self._open_sockets = network.open_sockets
-        self._outgoing_pipe = outgoing
+        self._outgoing_pipe = outgoing_pipe
         self._protocol = asyncio.Protocol()
 
         # Received chunks that the protocol hasn't read yet, possibly including ``_EOF``.

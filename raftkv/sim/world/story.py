@@ -1,8 +1,8 @@
-"""The data model and JSON format of stories: human-readable, step-by-step accounts of a simulation.
+"""The data model and JSON format of recorded traces: human-readable timelines of simulation runs.
 
-``explain/diagram.py`` draws a story with one *lane* (column) per node, process or service.
-``raftkv compare``, ``raftkv simulate`` and ``raftkv.testing.simulate`` all produce stories, and record them
-in the same trace file format (docs/internals/simulator.md).
+``explain/diagram.py`` draws a trace with one *lane* (column) per node, process or service.
+``raftkv compare``, ``raftkv simulate`` and ``raftkv.testing.simulate`` all use the same file format
+(docs/internals/simulator.md), in which a trace is called a *story*.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class NodeLogSummary:
 
 @dataclass(frozen=True, slots=True)
 class StoryEvent:
-    """A recorded event, which is one step of a story: a request, the replies to it, or a local event.
+    """One step of a recorded trace: a request, the replies to it, or a local event.
 
     - A request from ``node``: ``others`` maps each receiver to None.
     - Replies to ``node``: ``others`` maps each sender to True (accepted) or False (rejected).
@@ -42,7 +42,7 @@ class StoryEvent:
     node: str
     text: str
 
-    # The logs of all live nodes, if the story shows logs.
+    # The logs of all live nodes, if the trace includes logs.
     logs: Mapping[str, NodeLogSummary] = field(default_factory=dict)
 
     # The name of the protocol message, or "" if there is none.
@@ -62,7 +62,7 @@ class RecordedTrace:
     # The names of the nodes, processes and services, from left to right.
     lanes: list[str] = field(default_factory=list)
     steps: list[StoryEvent] = field(default_factory=list)
-    # Each node's log at the start and at the end of the story. Empty if the story doesn't show logs.
+    # Each node's log at the start and at the end of the trace. Empty if the trace doesn't include logs.
     first_logs: Mapping[str, NodeLogSummary] = field(default_factory=dict)
     last_logs: Mapping[str, NodeLogSummary] = field(default_factory=dict)
 
@@ -74,9 +74,9 @@ class RecordedTrace:
     end_ms: int = 0
 
 
-def encode_traces(stories: Iterable[RecordedTrace]) -> str:
-    """Encode ``stories`` as the contents of a trace file."""
-    return json.dumps({"format": FORMAT, "stories": [asdict(story) for story in stories]}) + "\n"
+def encode_traces(traces: Iterable[RecordedTrace]) -> str:
+    """Encode ``traces`` as the contents of a trace file."""
+    return json.dumps({"format": FORMAT, "stories": [asdict(trace) for trace in traces]}) + "\n"
 
 
 def decode_traces(data: bytes) -> list[RecordedTrace]:
@@ -85,7 +85,7 @@ def decode_traces(data: bytes) -> list[RecordedTrace]:
         document = json.loads(data)
         if document["format"] != FORMAT:
             raise ValueError(f"its format is {document['format']!r}, not {FORMAT!r}")
-        return [_decode_story(story) for story in document["stories"]]
+        return [_decode_story(fields) for fields in document["stories"]]
     except KeyError as error:
         raise ValueError(f"the field {error} is missing") from None
     except (TypeError, AttributeError, RecursionError) as error:

@@ -1,4 +1,4 @@
-"""Formats peer messages as trace lines and story events.
+"""Formats peer messages as trace lines and timeline events.
 
 ``n1@3 → n2 AppendEntries 7@2 +4 commit 6``: node n1 in term 3 sends n2 four entries that follow entry 7 of
 term 2. ``⇒`` marks the arrival of a message.
@@ -64,7 +64,7 @@ _MESSAGE_FORMATTERS: dict[type, Callable[[Any], str]] = {
 
 
 def to_story_event(envelope: messages.Envelope, at_ms: float) -> StoryEvent:
-    """Describe a message as an event in the run's story, the account that is drawn as a sequence diagram."""
+    """Describe a message as an event in the run's timeline, which can be drawn as a sequence diagram."""
     message_type = type(envelope.message)
     text = f"{_MESSAGE_FORMATTERS[message_type](envelope.message)} (term {envelope.term})".strip()
     # In ``others``, None marks a receiver, as opposed to a node that accepts or rejects a request.

@@ -22,14 +22,14 @@ TRACE_TAIL_LINES = 60
 
 
 class SimWorld:
-    """The clock, random number generator, event queue, trace and story of one run."""
+    """The clock, random number generator, event queue, trace and timeline of one run."""
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
         self.now_ms = 0.0
         self.executed_event_count = 0
 
-        # The run's *story*: a step-by-step account for humans, which can be drawn as a diagram.
+        # A human-readable account of the run, which can be drawn as a sequence diagram.
         self.timeline_events: list[StoryEvent] = []
 
         # Whether ``timeline_events`` also includes messages and commits.
@@ -59,7 +59,7 @@ class SimWorld:
         self._unhashed_lines.append(f"{self.now_ms:.3f} {line}\n")
 
     def record_timeline_event(self, name: str, action: str, state: LaneState = "") -> None:
-        """Add the sentence "<name> <action>", such as "n1 is killed", to the trace and the story.
+        """Add the sentence "<name> <action>", such as "n1 is killed", to the trace and the timeline.
 
         ``name`` is "" if the event concerns no particular node. ``state`` is the node's new state, or "" if
         it is unchanged.

@@ -23,7 +23,7 @@ class KeySpan(NamedTuple):
     end: bytes | None
     reads: bool = False
     writes: bool = False
-    # If nonzero, this span belongs to that lease's shard. Attaching keys to a lease adds such a span.
+    # If nonzero, the span stands for attaching keys to this lease, and belongs to the lease's shard.
     lease: int = 0
 
     @staticmethod

@@ -179,9 +179,7 @@ class RaiseFeatureLevel(KeylessCommand, frozen=True, tag=3):
 
 
 class ShardingCommand(KeylessCommand, frozen=True, tag=17):
-    """Wrapper for a sharding step from the cluster with the id ``home_cluster_id``, which coordinates the
-    shards.
-    """
+    """Wrapper for a sharding step sent by the home cluster, which coordinates the shards."""
 
     home_cluster_id: str = msgspec.field(name="home")
     step: ShardingStep

@@ -5,10 +5,10 @@ operations, for rows (stored keys) visited or changed, and for bytes read or wri
 the command and the store, so every node computes the same number. The costs below are thus part of the state
 machine's behavior: changing any of them requires a new feature level (``features.py``).
 
-Except for puts and deletes without a lease or TTL, each command starts with a budget of ``work_limit`` steps.
-If it needs more, it is aborted immediately, and changes nothing. The commands in a ``BatchCommand`` share one
-budget, but fail individually. A log entry carries the limit of the node that created it, so the limit can
-safely differ between releases.
+A command starts with a budget of ``work_limit`` steps. If it needs more, it is aborted immediately, and
+changes nothing. Some commands are exempt, such as lease revocations, and puts and deletes without a lease or
+TTL. The commands in a ``BatchCommand`` share one budget, but fail individually. A log entry carries the limit
+of the node that created it, so the limit can safely differ between releases.
 
 A long-running command is a generator that yields after each *slice* of a few milliseconds, so that it doesn't
 block the node (``state_machine/store/slices.py``).
@@ -26,7 +26,7 @@ DEFAULT_WORK_LIMIT = 3_000_000
 # A command of this many steps takes 5 to 15 ms, so other clients hardly notice it.
 SHORT_COMMAND_COST = 8_000
 
-# An unconditional put, get or delete of one key.
+# A simple put, get or delete of one key, outside a transaction. A ``BatchCommand`` pays this per command.
 PLAIN_OPERATION_COST = 4
 # Any other operation, or a comparison.
 OPERATION_COST = 8
@@ -52,7 +52,8 @@ _STEPS_RESERVED_PER_LEASED_KEY = 4
 
 # Number of rows that a range scan visits between opportunities to yield.
 SCAN_PAGE_ROWS = 32
-# Maximum size of the keys and values that a command returns. Every node temporarily holds them in memory.
+# Maximum size of the keys and values that a command returns, because every node temporarily holds them in
+# memory. It doesn't limit the items in an ``EtcdResult``.
 MAX_READ_BYTES = 8 << 20
 DELETE_PAGE_KEYS = 1_000  # keys per page of a range deletion
 
@@ -87,8 +88,9 @@ class WorkBudget:
     def maybe_yield(self, uncharged_steps: int = 0) -> tuple[None, ...]:
         """End the current slice if it has run long enough. Use as ``yield from budget.maybe_yield()``.
 
-        Steps passed to ``spend`` count toward the slice automatically. Pass any other work since the last
-        call as ``uncharged_steps``: it shortens the slice, but doesn't reduce the budget.
+        Steps passed to ``spend`` count toward the slice automatically. Pass other work since the last call,
+        such as a scan that is charged later, as ``uncharged_steps``: it shortens the slice, but doesn't
+        reduce the budget.
         """
         # ``remaining_steps`` counts down, so a higher threshold ends the slice sooner.
         self._yield_threshold += uncharged_steps

@@ -166,7 +166,7 @@ EtcdOperation = EtcdPut | EtcdDelete | EtcdRange | EtcdTxn
 class BeginImport(CommandStruct, frozen=True, tag=1):
     """Remove any data left by an interrupted import, and start a new import.
 
-    The cleanup is incremental, so resend this command until its result reports that nothing remains.
+    The cleanup is incremental, so resend this command while its result has ``more`` set.
     """
 
 
@@ -217,7 +217,7 @@ class EtcdGrant(KeylessCommand, frozen=True, tag=6):
 
 
 class EtcdAlarm(KeylessCommand, frozen=True, tag=7):
-    """Raise or clear an alarm. ``alarm_type`` is etcd's numeric alarm type, and must not be 0."""
+    """Raise or clear an alarm. ``alarm_type`` uses etcd's numbering, and must not be 0."""
 
     member_id: int = field(name="member")
     alarm_type: int = field(name="alarm")

@@ -29,6 +29,7 @@ from raftkv.state_machine.store.store import prefix_end
 
 # Maximum nesting depth of transactions.
 MAX_DEPTH = 8
+# The largest absolute value that an increment may produce.
 MAX_INT64 = (1 << 63) - 1
 # Maximum number of keys that one ``GetRange`` returns.
 MAX_RANGE_KEYS = 10_000

@@ -62,9 +62,9 @@ class ConditionNotMet(_ResultStruct, frozen=True, tag=3):
 
 
 class MalformedResult(_ResultStruct, frozen=True, tag=4):
-    """The state machine can't interpret the command. Nothing was changed.
+    """The command is invalid, or the state machine can't interpret it. Nothing was changed.
 
-    Nodes that run the same version can always decode each other's commands.
+    Nodes that run the same version can decode all of each other's valid commands.
     """
 
     reason: str
@@ -81,9 +81,8 @@ class RejectionCode(StrEnum):
     FUTURE_REVISION = "future_revision"
     COMPACTED = "compacted"
     ANSWER_TOO_LARGE = "answer_too_large"
-    # The command exceeds its work budget (``cost.py``).
+    # The command exceeds its work budget, or would attach too many keys to one lease (``cost.py``).
     WORK_BUDGET_EXCEEDED = "too_costly"
-    # Too many idempotency keys.
     TOO_MANY_IDEMPOTENCY_KEYS = "too_many_keys"
     TOO_MANY_CLIENTS = "too_many_clients"
     # The client has released the idempotency key, so its stored result is gone.
@@ -94,7 +93,7 @@ class RejectionCode(StrEnum):
     # A sharding step isn't valid in the current state.
     INVALID_SHARDING_STEP = "wrong_step"
     NO_SUCH_KEY = "no_such_key"
-    # The store is read-only during an import from etcd.
+    # A running import from etcd blocks the write, or a part of an import can't be applied.
     IMPORTING = "importing"
 
 
@@ -162,7 +161,7 @@ class RevokeResult(_ResultStruct, frozen=True, tag=12):
 
 
 class CompactResult(_ResultStruct, frozen=True, tag=13):
-    # The oldest revision that can be read.
+    # The oldest revision that can be read from the in-memory history.
     compacted: int
     revision: int
 
@@ -189,7 +188,7 @@ KeyItemPairs = Collection[tuple[bytes, Item]]
 
 
 class EtcdResult(_ResultStruct, frozen=True, tag=16):
-    """The result of an etcd key operation."""
+    """The result of an etcd put, delete or range read, or of one part of an import."""
 
     revision: int
     # The items that were read, replaced or deleted. A small result has a tuple, and a large result has a
@@ -197,7 +196,7 @@ class EtcdResult(_ResultStruct, frozen=True, tag=16):
     items: KeyItemPairs = ()
     # The number of keys in the range.
     count: int = 0
-    # Whether the limit truncated the result.
+    # Whether the limit truncated the result or, for ``BeginImport``, whether it must be sent again.
     more: bool = False
 
 

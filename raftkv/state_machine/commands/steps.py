@@ -24,8 +24,8 @@ _TtlMs = Annotated[int, Meta(gt=0, le=MAX_TTL_MS)]
 _TimeMs = Annotated[int, Meta(ge=0, le=1 << 48)]  # 9,000 years
 # A larger revision couldn't be stored, which would keep every node from restarting.
 _Revision = Annotated[int, Meta(ge=0, le=1 << 62)]
-# A group skips ahead to this revision, so that it reuses no revision of a group that it replaces.
-# It also becomes the next lease id, so the limit on client-chosen lease ids applies.
+# A group skips ahead to this revision, so that it doesn't reuse the revisions of any replaced group. Lease
+# ids skip ahead to it too, so the limit on client-chosen lease ids applies.
 _StartRevision = Annotated[int, Meta(ge=0, le=MAX_CLIENT_CHOSEN_ID)]
 # Combines the id of an attempt to copy a shard with a position in that copy (``moves.make_chunk_number``).
 _ChunkNumber = Annotated[int, Meta(ge=0, le=1 << 62)]

@@ -162,8 +162,7 @@ class CustomStateUnsupported(Exception):
 class KvOnlyMachine(KvMachine):
     """A state machine that refuses custom state, for tools that read a node's data.
 
-    Raises ``CustomStateUnsupported`` on a custom command or snapshot, rather than silently dropping that
-    state.
+    Raises ``CustomStateUnsupported`` on a custom command or snapshot, rather than silently dropping it.
     """
 
     def _execute_custom_command(self, command: bytes) -> Result:

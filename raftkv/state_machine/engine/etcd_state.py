@@ -27,8 +27,9 @@ from raftkv.state_machine.store.row import ACCOUNTS_PREFIX
 
 MAX_ALARMS = 100
 MAX_LOGINS = 100_000
-# Every transaction that changes accounts (users, roles or tokens) ends with this put, so that it needn't
-# consume a revision. Those in older logs put an empty value instead, and do consume one.
+# A transaction that changes accounts (users, roles or tokens) ends with this put, so that it needn't consume
+# a revision. Those in older logs, and those that copy accounts between the groups of a sharded store, put an
+# empty value instead, and do consume one.
 ACCOUNTS_CHANGED_MARKER = Put(ACCOUNTS_PREFIX + b"changed", b"1")
 
 

@@ -6,12 +6,12 @@ ignored, and a malformed command gets an error result.
 
 Three mechanisms keep expensive commands from blocking the node:
 
-- Methods that return ``Sliced`` are generators that yield every few milliseconds
-  (``state_machine/store/slices.py``).
-- A command is rejected if its cost exceeds its ``WorkBudget`` (``state_machine/commands/cost.py``).
-- Once an entry has cost too much, its remaining commands are postponed: their node proposes them again.
+- Methods that return ``Sliced`` are generators that yield every few milliseconds (``store/slices.py``).
+- A command is rejected if its cost exceeds its ``WorkBudget`` (``commands/cost.py``).
+- Once an entry has cost too much, its remaining commands are postponed: their node proposes them again. Some
+  cheap commands are exempt.
 
-Puts and deletes without a lease or TTL are cheap, so they take fast paths that need no budget.
+Puts and deletes without a lease or TTL take fast paths that need no budget.
 """
 
 from __future__ import annotations
@@ -147,7 +147,7 @@ class KvMachine(MachineState):
         # The current entry's cost limit per command, and its total cost so far.
         self._command_work_limit = 0
         self._entry_cost = 0
-        # The cost of each command of the current entry, keyed by position.
+        # The nonzero costs of the current entry's commands, keyed by position.
         self._command_costs: dict[int, int] = {}
 
     def check_command_supported(self, command: bytes) -> None:
@@ -252,9 +252,9 @@ class KvMachine(MachineState):
     def _advance_time_and_expire_leases(self, time_ms: int) -> Sliced[None]:
         """Advance cluster time, and remove expired leases together with their keys.
 
-        Expiry stops at half of the entry's cost limit, to leave room for its commands. Later entries remove
-        the remaining expired leases, which can still be renewed until then. A lease is removed as a whole, so
-        one with thousands of keys can overshoot enough to postpone this entry's expensive commands.
+        Expiry stops at half of the postponement threshold, to leave room for the entry's commands. Later
+        entries remove the remaining expired leases, which can still be renewed until then. A lease is removed
+        as a whole, so one with many keys can overshoot enough to postpone this entry's expensive commands.
         """
         self.time_ms = time_ms
         self.store.history.time_ms = time_ms
@@ -320,8 +320,8 @@ class KvMachine(MachineState):
                 unwrapped = command.command
                 self.current_user = command.user
 
-            guard = self._command_filter
-            rejection = None if guard is None else guard.get_rejection_reason(unwrapped)
+            command_filter = self._command_filter
+            rejection = None if command_filter is None else command_filter.get_rejection_reason(unwrapped)
             if rejection is not None:
                 results.append(self._build_rejection(*rejection))
                 continue
@@ -360,8 +360,11 @@ class KvMachine(MachineState):
             write = as_plain_write(command)
             if write is None or user != self.current_user:
                 break
-            guard = self._command_filter
-            if guard is not None and guard.get_rejection_reason(cast(Command, command)) is not None:
+            command_filter = self._command_filter
+            if (
+                command_filter is not None
+                and command_filter.get_rejection_reason(cast(Command, command)) is not None
+            ):
                 break
             writes.append(write)
         return writes
@@ -556,7 +559,7 @@ class KvMachine(MachineState):
         """Execute a ``BatchCommand``, which holds the operations of one client request.
 
         ``PLAIN_OPERATION_COST`` is charged up front for every command, so plain writes and small gets still
-        execute even if other commands exhaust the budget.
+        execute even if other commands use up the budget's steps.
         """
         try:
             budget.spend(PLAIN_OPERATION_COST * len(commands))

@@ -16,7 +16,7 @@ from raftkv.state_machine.store.store import OptionalRow, Store
 RowsByKey = dict[bytes, bytes]
 ScanPage = list[tuple[bytes, bytes]]
 
-# Counting a row is cheaper than changing it, so ``count`` handles this many times more rows between yields.
+# Counting a row is cheaper than changing it, so ``count_keys`` handles this many times more rows per slice.
 _COUNT_SLICE_FACTOR = 16
 
 

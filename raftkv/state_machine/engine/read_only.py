@@ -40,7 +40,10 @@ def is_bounded_read(command: object) -> bool:
 def execute_read(
     machine: KvMachine, operation: ReadOperation, max_bytes: int
 ) -> OperationResult | FailureResult:
-    """Execute ``operation`` on the current state. Reject it if it would return more than ``max_bytes``."""
+    """Execute ``operation`` on the current state.
+
+    If it would return more than ``max_bytes``, a range is truncated or the operation is rejected.
+    """
     budget = WorkBudget(machine.work_limit)
     budget.remaining_bytes = max_bytes
     try:

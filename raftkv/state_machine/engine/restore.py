@@ -40,8 +40,7 @@ _FALLBACK_REVISION_SKIP = 1_000_000_000
 
 # A chunk is a flat array. Each lease, stored result, client or change takes this many values in it.
 _VALUES_PER_RECORD = 4
-# The longest array that is decoded. It has headroom, because a chunk can slightly exceed
-# ``TARGET_CHUNK_VALUES``.
+# The longest array that is decoded. A chunk can slightly exceed ``TARGET_CHUNK_VALUES``.
 _MAX_CHUNK_VALUES = 2 * TARGET_CHUNK_VALUES
 
 
@@ -87,16 +86,16 @@ def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Itera
     )
     yield bytes(msgpack.packb(new_header))
 
-    # Drop the etcd state, if any, and the sessions. The etcd state and each session occupy one chunk.
+    # Drop the etcd state, if any, and the nodes' sessions. The etcd state and each session occupy one chunk.
     etcd_chunk_count = 0 if old_header.version == VERSION_WITHOUT_ETCD else 1
     _skip_chunks(islice(remaining_chunks, etcd_chunk_count + old_header.node_session_count))
 
-    # Keep the leases, and the results stored for retries: one record for each idempotency key, and one for
-    # each client that numbers its requests instead.
+    # Keep the leases, and the results stored for retries: one record for each user-supplied idempotency key,
+    # and one for each client session.
     kept_record_count = old_header.lease_count + old_header.idempotency_key_count + old_header.client_count
     yield from _take_chunks_for_records(remaining_chunks, kept_record_count)
 
-    # Drop the history, whose chunks each start with a timestamp, and keep the keys that follow it.
+    # Drop the history, whose chunks each start with a time or None, and keep the keys that follow it.
     _skip_chunks(_take_chunks_for_records(remaining_chunks, old_header.change_count, leading_values=1))
     yield from remaining_chunks
 

@@ -54,7 +54,8 @@ class ShardStage(IntEnum):
     SERVING = 2
     # The shard is moving away, and this group has stopped serving it. The target may already serve it.
     FROZEN = 3
-    # A move to this group was aborted, so the group refuses that move's remaining steps.
+    # A move to this group was aborted, so the group refuses that move's remaining steps. ``ConfirmGroup``
+    # also gives this stage to the shards that it doesn't assign to the group.
     ABORTED = 4
 
 
@@ -87,7 +88,7 @@ class LocalShardState(NamedTuple):
     # Whether the group may hold keys of this shard, apart from those still being copied to it. After a
     # finished or aborted move, ``steps.SweepShard`` must delete them before the shard can move here again.
     may_have_keys: bool = False
-    # The number of the last imported chunk (``moves.make_chunk_number``), or 0 if none.
+    # The number of the last chunk imported for an unfinished copy (``moves.make_chunk_number``), or 0.
     last_chunk_number: int = 0
     # The revision at which this group stopped serving the shard; 0 if still serving, or unknown.
     frozen_revision: int = 0
@@ -172,13 +173,11 @@ class GroupMembership(NamedTuple):
 class GroupShardState:
     """This group's membership in a sharded store, and its state for every shard.
 
-    ``served_shard_flags`` is a lookup table with one byte per shard: 1 if this group serves the shard,
-    otherwise 0.
+    ``served_shard_flags`` has one byte per shard: 1 if this group serves the shard, otherwise 0.
     """
 
     def __init__(self, membership: GroupMembership, local_shards: Sequence[LocalShardState]) -> None:
-        # Modify only through ``set_shard_state``, which keeps ``_encoded_shards`` and ``served_shard_flags``
-        # in sync.
+        # Modify only through ``set_shard_state``, which keeps the derived attributes in sync.
         self.local_shards = list(local_shards)
         self._encoded_shards = [msgpack.packb(shard_state) for shard_state in local_shards]
         self.set_membership(membership)
@@ -192,9 +191,9 @@ class GroupShardState:
             self.is_member and shard_state.stage is ShardStage.SERVING for shard_state in self.local_shards
         )
 
-    def accepts_move_steps_from(self, home_incarnation: str) -> bool:
+    def accepts_move_steps_from(self, home_cluster_id: str) -> bool:
         """Return whether the home cluster with this id may move this group's shards."""
-        return self.is_member and self.membership.home_cluster_id == home_incarnation
+        return self.is_member and self.membership.home_cluster_id == home_cluster_id
 
     def set_shard_state(self, shard: int, shard_state: LocalShardState) -> None:
         self.local_shards[shard] = shard_state
@@ -266,7 +265,7 @@ class GroupShardState:
         return RejectionReason(RejectionCode.MOVED, self.format_not_served_reason(shard))
 
     def shard_of_command(self, command: Command) -> int | None:
-        """Return the shard that ``command`` accesses, or None if it accesses no client data.
+        """Return the shard that ``command`` accesses, or None if the command isn't tied to a shard.
 
         Raises ``CrossShardError`` if the command isn't confined to one shard.
         """
@@ -293,7 +292,7 @@ class GroupShardState:
                     return None
 
     def shard_of_spans(self, spans: Iterable[KeySpan]) -> int | None:
-        """Return the one shard of the key ranges and leases in ``spans``, or None if none is client data.
+        """Return the one shard of the key ranges and leases in ``spans``, or None if none has a shard.
 
         Raises ``CrossShardError`` if they aren't confined to one shard.
         """

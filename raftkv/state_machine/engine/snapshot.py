@@ -52,12 +52,12 @@ _ETCD_SECTION = "etcd API records"
 # (node, incarnation, low_watermark, applied_seqs), one per chunk, sorted by node. ``BatchDeduplicator`` uses
 # these to detect duplicate log entries. ``applied_seqs`` holds sorted, 8-byte little-endian numbers.
 _NODE_SESSIONS_SECTION = "sessions"
-# (id, ttl_ms, expires_at_ms, origin), sorted by id. ``origin`` says how and by whom the lease was created.
+# (id, ttl_ms, expires_at_ms, ``Lease.packed_metadata``), sorted by id.
 _LEASES_SECTION = "leases"
 # (idempotency_key, time_ms, fingerprint, result), oldest first. Only for user-supplied idempotency keys.
 _IDEMPOTENCY_KEYS_SECTION = "idempotency_keys"
-# (client, used_ms, low_watermark, results), least recently used first. These detect retried writes by their
-# sequence numbers. ``results`` is an encoded msgpack array of (seq, time_ms, fingerprint, result) records.
+# (client, last_used_at_ms, low_watermark, results), least recently used first. These detect retried writes by
+# sequence number. ``results`` is an encoded msgpack array of (seq, time_ms, fingerprint, result) records.
 _CLIENT_SESSIONS_SECTION = "clients"
 # (revision, key, new_row, old_row), oldest first, after a start time. See ``_split_history_into_chunks``.
 _HISTORY_SECTION = "changes"
@@ -356,7 +356,7 @@ class StateRestorer(Generic[MachineT]):
 
     def _load_leases(self, chunk: bytes) -> None:
         leases = self._state.leases
-        for lease_id, ttl_ms, expires_at_ms, origin in self._consume_records(chunk, _LEASES_SECTION):
+        for lease_id, ttl_ms, expires_at_ms, metadata in self._consume_records(chunk, _LEASES_SECTION):
             if not all(type(value) is int for value in (lease_id, ttl_ms, expires_at_ms)):
                 raise ValueError("a lease record has a field of the wrong type")
             # Ids from ``next_id`` onward can't be in use yet. The exception is ids above
@@ -372,7 +372,7 @@ class StateRestorer(Generic[MachineT]):
             )
             if not has_valid_id or not has_valid_times or leases.get(lease_id) is not None:
                 raise ValueError("a lease has an invalid or duplicate id, or invalid times")
-            leases.add(lease_id, Lease.from_packed_fields(ttl_ms, expires_at_ms, origin))
+            leases.add(lease_id, Lease.from_packed_fields(ttl_ms, expires_at_ms, metadata))
 
     def _load_idempotency_keys(self, chunk: bytes) -> None:
         table = self._state.idempotency_keys
@@ -483,8 +483,7 @@ class StateRestorer(Generic[MachineT]):
 class SnapshotChecker(StateRestorer[None]):
     """Validates chunks like ``StateRestorer``, but counts keys instead of storing them.
 
-    Also accepts snapshots that include an application's custom state machine, whose chunks precede the
-    header.
+    Also accepts snapshots that include a custom state machine, whose chunks precede the header.
     """
 
     def __init__(self) -> None:

@@ -23,7 +23,7 @@ class MachineState:
         self.leases = LeaseTable()
         # The results of recent writes, by user-supplied idempotency key.
         self.idempotency_keys = IdempotencyTable()
-        # The same for *numbered keys*: idempotency keys that clients generate from sequence numbers.
+        # The same for the idempotency keys that clients generate from sequence numbers.
         self.client_sessions = NumberedKeyTable()
         # Which of each node's command batches were applied, so that duplicates are skipped.
         self.applied_batches = BatchDeduplicator()
@@ -45,9 +45,9 @@ class MachineState:
 
     def get_stored_result(self, user: str, key: str) -> StoredResult | None:
         """Return the result stored for a user's idempotency key, or None. It may have expired."""
-        if (numbered_key := parse_sequenced_key(key)) is None:
+        if (sequenced_key := parse_sequenced_key(key)) is None:
             return self.idempotency_keys.get(self.idempotency_keys.scope_key(user, key))
-        return self.client_sessions.get(self.client_sessions.scope_key(user, numbered_key))
+        return self.client_sessions.get(self.client_sessions.scope_key(user, sequenced_key))
 
     def is_lease_visible(self, lease_id: int, lease_state: Lease) -> bool:
         """Return whether a lease is visible to readers.
@@ -67,5 +67,5 @@ class MachineState:
 
     @property
     def checksum(self) -> int:
-        """A checksum of the history's changes. Nodes at the same revision have the same checksum."""
+        """A running checksum of the store's changes. Nodes at the same revision have the same checksum."""
         return self.store.history.checksum

@@ -151,7 +151,7 @@ class Timeline:
 
     @property
     def covers_entire_past(self) -> bool:
-        """Whether the history covers all past times: no restore, import or reset has moved its start."""
+        """Whether the history covers all past times. A restore, import or group removal moves its start."""
         return self.covers_time(_START_OF_TIME_MS)
 
     def covers_time(self, history_ms: int) -> bool:

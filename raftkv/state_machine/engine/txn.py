@@ -342,7 +342,7 @@ class TxnExecutor:
         return ClaimResult((key, without_value(item)), self.revision)
 
     def _find_unclaimed_key(self, claim: Claim) -> Sliced[tuple[bytes, Item] | None]:
-        """Return the first key without a claim marker, and its item. The marker must fit in the range."""
+        """Return the key and item of the first unclaimed job whose marker key would also be in the range."""
         for page in self._iter_pages_metered(claim.start, claim.end):
             for key, row in page:
                 self._budget.spend(_COST_PER_READ_ROW)

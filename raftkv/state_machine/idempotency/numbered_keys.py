@@ -57,7 +57,7 @@ MAX_SEQ: int = 10**_MAX_SEQ_DIGITS - 1
 
 
 class SequencedKey(NamedTuple):
-    """An idempotency key that a client has generated."""
+    """The parts of a ``client:ID:SEQ:LOW`` idempotency key."""
 
     # The client's id. Within the table, it is scoped: prefixed with the user (see ``keys.py``).
     client: str
@@ -85,10 +85,10 @@ def parse_sequenced_key(key: str) -> SequencedKey | None:
 def make_idempotent(
     key: str, fingerprint: bytes, command: RequestCommand
 ) -> IdempotentCommand | SequencedCommand:
-    """Wrap ``command`` so that it isn't applied again while its numbered or user-supplied key is stored."""
-    if (numbered_key := parse_sequenced_key(key)) is None:
+    """Wrap ``command`` so that it isn't applied again while its idempotency ``key`` is stored."""
+    if (sequenced_key := parse_sequenced_key(key)) is None:
         return IdempotentCommand(key, fingerprint, command)
-    return SequencedCommand(*numbered_key, fingerprint, command)
+    return SequencedCommand(*sequenced_key, fingerprint, command)
 
 
 def _parse_number_or_zero(text: str) -> int:
@@ -102,7 +102,7 @@ class ClientSessionRecord(NamedTuple):
     client: str
     last_used_at_ms: int
     low_watermark: int
-    # (sequence number, result) pairs, in the order in which the writes were applied.
+    # (sequence number, result) pairs, in the order in which they were stored.
     results: tuple[tuple[int, StoredResult], ...]
 
 
@@ -183,8 +183,8 @@ class NumberedKeyTable:
         """Admit one client's plain puts and deletes in bulk, and return the admitted prefix of ``writes``.
 
         This is a fast path for ``admit_write``, with the same side effects. It stops at the first write that
-        needs the regular path, and admits nothing for an unknown client. The caller must apply the returned
-        writes, and then call ``add_results_in_bulk``.
+        isn't new, might not fit, or would settle an earlier one of ``writes``. It admits nothing for an
+        unknown client. The caller must apply the returned writes, and then call ``add_results_in_bulk``.
         """
         self._evict_idle_clients(time_ms)
         new_writes: dict[int, SequencedCommand] = {}

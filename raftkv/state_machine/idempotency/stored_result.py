@@ -41,12 +41,14 @@ class StoredResult(NamedTuple):
     # - 1 byte: the shard of a single command.
     # - 32 bytes: a bitmask of the shards in which a batch has been applied (``_ShardedBatchResult``).
     fingerprint_and_shards: bytes
+    # An encoded ``Result``. With a shard bitmask, it is ``[revision, shard_results]`` in msgpack instead.
     result: bytes
 
     @staticmethod
     def for_command(time_ms: int, fingerprint: bytes, shard: int | None, result: bytes) -> StoredResult:
-        """Create the record for a single command. ``result`` must be encoded by
-        ``pack_for_idempotency_cache``.
+        """Create the record for a single command.
+
+        ``result`` must be encoded and small enough to store: see ``pack_for_idempotency_cache``.
         """
         fingerprint_and_shards = fingerprint if shard is None else fingerprint + bytes([shard])
         return StoredResult(time_ms, fingerprint_and_shards, result)

@@ -46,8 +46,8 @@ _FREE_BATCH_CHANGES = _FREE_BATCH_BYTES // _FREE_COST_PER_CHANGE_BYTES
 _MAX_LAST_COMPACTED_CHANGES = 10_000
 # The memory overhead of one change, in addition to its key and new row.
 _CHANGE_OVERHEAD_BYTES = 80
-# ``extend_with_puts`` joins the rows to checksum them in one call. That copy doesn't pay off for fewer
-# changes than this, whose values may be large.
+# From this many changes on, ``extend_with_puts`` joins the rows to checksum them in one call. Smaller batches
+# may have large values, and are cheaper to append one by one.
 _MIN_BULK_CHANGES = 8
 # A read walks back through at most this many changes of a key. It then falls back to scanning forward from
 # the requested revision.
@@ -137,30 +137,30 @@ class ChangeHistory:
         """Append ``changes``, which must be in revision order, and not older than the last change."""
         # This is a hot loop, so it works on local copies of the attributes.
         block = self._last_block
-        bytes_left = self._last_block_free_bytes
+        free_bytes = self._last_block_free_bytes
         checksum = self.checksum
         last_deletions = self._last_deletions
         for change in changes:
             revision, key, _, new_row = change
             # A full block still accepts the remaining changes of its last revision (``block[-1][0]``).
-            if bytes_left <= 0 and block[-1][0] != revision:
-                self._last_block_free_bytes = bytes_left
+            if free_bytes <= 0 and block[-1][0] != revision:
+                self._last_block_free_bytes = free_bytes
                 self.checksum = checksum
                 self._rotate_block(revision)
                 block = self._last_block
-                bytes_left = self._last_block_free_bytes
+                free_bytes = self._last_block_free_bytes
             block.append(change)
             if new_row is None:
-                bytes_left -= len(key) + _CHANGE_OVERHEAD_BYTES
+                free_bytes -= len(key) + _CHANGE_OVERHEAD_BYTES
                 # A row contains its revision. A deletion has no row, so mix in the revision's low 32 bits.
                 checksum = crc32(key, checksum ^ (revision & 0xFFFFFFFF))
                 if key in last_deletions:
                     self._earlier_deletions.setdefault(key, []).append(last_deletions[key])
                 last_deletions[key] = revision
             else:
-                bytes_left -= len(key) + len(new_row) + _CHANGE_OVERHEAD_BYTES
+                free_bytes -= len(key) + len(new_row) + _CHANGE_OVERHEAD_BYTES
                 checksum = crc32(new_row, crc32(key, checksum))
-        self._last_block_free_bytes = bytes_left
+        self._last_block_free_bytes = free_bytes
         self.checksum = checksum
 
     def extend_with_puts(self, changes: Sequence[Change]) -> None:
@@ -169,11 +169,11 @@ class ChangeHistory:
             # [key, row, key, row, ...]. A put always has a row, so the None test only narrows the type.
             keys_and_rows = [part for _, key, _, row in changes for part in (key, row) if part is not None]
             added_bytes = sum(map(len, keys_and_rows)) + len(changes) * _CHANGE_OVERHEAD_BYTES
-            bytes_left = self._last_block_free_bytes - added_bytes
+            free_bytes = self._last_block_free_bytes - added_bytes
             # If the block fills up, fall back to ``extend``, which starts a new block.
-            if bytes_left > 0:
+            if free_bytes > 0:
                 self._last_block += changes
-                self._last_block_free_bytes = bytes_left
+                self._last_block_free_bytes = free_bytes
                 # One CRC over the joined parts equals the incremental CRC that ``extend`` computes.
                 self.checksum = crc32(b"".join(keys_and_rows), self.checksum)
                 return

@@ -1,8 +1,9 @@
 """The lease table, which tracks when leases expire. The store tracks which keys are attached to them.
 
-A lease must not expire while its client is unable to renew it. Leases therefore run on cluster time, a
-replicated clock that stops while there is no leader. They are also paused while their shard moves to another
-cluster, and resume with their remaining time. After an import or a restore, they resume with their full TTL.
+Unless a lease is renewed, it expires, and its keys are deleted. That must not happen while its client is
+unable to renew it. Leases therefore run on cluster time, a replicated clock that stops while there is no
+leader. They are also paused while their shard moves to another cluster, and resume with their remaining time.
+If they were paused by an import or a restore, they resume with their full TTL.
 """
 
 from __future__ import annotations
@@ -26,9 +27,10 @@ MAX_LEASES = 200_000
 # paused and resumed together, like those of a real shard.
 NO_SHARD = -1
 
-# A paused lease's expiry time is this offset plus its remaining time.
+# A paused lease's expiry time is this offset plus its remaining time. In the target of a shard move, it is
+# this offset plus its expiry time on the source's clock.
 PAUSE_OFFSET_MS = 1 << 62
-# The exception: a paused ``NO_SHARD`` lease reports this fixed expiry time, and its full TTL remains.
+# A paused ``NO_SHARD`` lease reports this fixed expiry time instead, and its full TTL remains.
 PAUSED_UNSHARDED_EXPIRY_MS = 1 << 63
 # An expiry time above this bound means that the lease is paused. Real times are within ±MAX_UNPAUSED_TIME_MS:
 # they may be negative after conversion from another group's cluster time.
@@ -85,8 +87,8 @@ class Lease(NamedTuple):
 class LeaseTable:
     """All leases, indexed by id, by shard and by expiry time.
 
-    To pause or resume a shard without visiting its leases, a lease expires at its stored base expiry plus a
-    per-shard shift. Pausing shifts that time into the far future::
+    A shard may have too many leases to visit when it is paused or resumed. A lease therefore expires at its
+    stored base expiry plus a per-shard shift. Pausing shifts that time into the far future::
 
         time   event                base expiry   shift                   expiry
         100    grant with TTL 500   600           none                    600
@@ -299,19 +301,19 @@ class LeaseTable:
 
     def _iter_leases(self, rows_by_id: OrderedRows, first_id: int) -> Iterator[tuple[int, Lease]]:
         # Not a generator function, so that the shifts are copied now instead of when iteration starts.
-        shifts_ms = self._shift_ms_by_shard.copy()
+        shift_ms_by_shard = self._shift_ms_by_shard.copy()
         rows = (
             (int.from_bytes(key) - _UNSIGNED_BIAS, row)
             for key, row in rows_by_id.iter_ascending(_encode_lease_id(first_id))
         )
-        return ((lease_id, self._unpack_lease(lease_id, row, shifts_ms)) for lease_id, row in rows)
+        return ((lease_id, self._unpack_lease(lease_id, row, shift_ms_by_shard)) for lease_id, row in rows)
 
-    def _unpack_lease(self, lease_id: int, row: bytes, shifts_ms: Mapping[int, int]) -> Lease:
+    def _unpack_lease(self, lease_id: int, row: bytes, shift_ms_by_shard: Mapping[int, int]) -> Lease:
         ttl_ms, base_expiry_ms, is_implicit = _ROW_HEADER.unpack_from(row)
-        if not shifts_ms:  # Fast path: no shard has ever been paused.
+        if not shift_ms_by_shard:  # Fast path: no shard has ever been paused.
             return Lease(ttl_ms, base_expiry_ms, is_implicit, _decode_user(row))
         shard = self.shard_of_lease(lease_id)
-        expires_at_ms = base_expiry_ms + shifts_ms.get(shard, 0)
+        expires_at_ms = base_expiry_ms + shift_ms_by_shard.get(shard, 0)
         if shard == NO_SHARD and expires_at_ms > MAX_UNPAUSED_TIME_MS:
             expires_at_ms = PAUSED_UNSHARDED_EXPIRY_MS
         return Lease(ttl_ms, expires_at_ms, is_implicit, _decode_user(row))

@@ -34,8 +34,7 @@ LOCK = b"\x00lock/"
 ELECTION = b"\x00election/"
 SERVICE = b"\x00service/"
 
-# How an entry shares its lock: ``EXCLUSIVE``, ``SHARED``, or a semaphore's size (1 to
-# ``MAX_SEMAPHORE_SIZE``).
+# How an entry shares its lock: ``EXCLUSIVE``, ``SHARED``, or a semaphore's size.
 LockMode = int
 # A plain lock, or a writer.
 EXCLUSIVE = 0
@@ -197,7 +196,7 @@ def to_ordinary_key_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes
     """Return the range of ordinary (non-reserved) keys that decides a range's permissions and shard.
 
     - A range of ordinary keys, which start at ``FIRST_CLIENT_KEY``, maps to itself.
-    - The entries of the lock ``x`` map to the single key ``x``.
+    - Some or all entries of the lock, election or service ``x`` map to the single key ``x``.
     - The entries of all locks (or all elections, or all services) map to all ordinary keys.
     - Any other range of reserved keys maps to None.
 

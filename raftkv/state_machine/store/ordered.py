@@ -37,8 +37,7 @@ class OrderedRows:
         # A bucket that shrinks to this size is merged with its neighbor if possible.
         self._merge_threshold = self._half_bucket_keys // 4
         # Buckets that grow at the same rate would all split at the same time, hundreds in one batch of puts.
-        # To spread the splits out, a bucket that is 5/8 full is split early, unless there was a split
-        # recently.
+        # To spread the splits out, a bucket splits early, at 5/8 full, unless there was a recent split.
         self._early_split_threshold = max_bucket_keys * 5 // 8
         self._keys_between_early_splits = max_bucket_keys - self._early_split_threshold
         self._len_at_last_split = 0

@@ -20,7 +20,7 @@ from raftkv.state_machine.store.store import Store, prefix_end
 
 # Processing this many changes takes a few milliseconds.
 MAX_CHANGES_PER_CATCH_UP = 2_000
-# One call of ``read_page`` skips at most this many newer keys, which takes a few milliseconds.
+# One call of ``read_page`` skips at most this many newer or hidden keys, which takes a few milliseconds.
 _MAX_SKIPPED_KEYS = 5_000
 # A placeholder row for a key that didn't exist at the reader's revision, or is hidden.
 _ABSENT = b""
@@ -38,8 +38,7 @@ class ListingPage:
     resume_key: bytes | None
     # The size of the page's keys and values.
     size_bytes: int = 0
-    # Whether reading stopped early, after skipping too many keys. Call ``read_page`` again with
-    # ``resume_key``.
+    # Whether reading stopped early, after skipping too many keys. Continue from ``resume_key``.
     is_interrupted: bool = False
 
 
@@ -139,8 +138,7 @@ class RangeReader:
         max_bytes: int | None = None,
         keys_only: bool = False,
     ) -> ListingPage:
-        """Read up to ``limit`` items and folders, starting at ``resume_key``: the previous page's
-        ``resume_key``.
+        """Read up to ``limit`` items and folders, continuing from the previous page's ``resume_key``.
 
         The page ends early if its keys and values would exceed ``max_bytes``, but the first element is exempt
         from that limit. A page with ``is_interrupted`` may be empty even though more keys follow.
@@ -152,7 +150,7 @@ class RangeReader:
         folders: list[bytes] = []
         size_bytes = 0
         skipped_count = 0
-        next_bound: bytes | None = resume_key
+        next_resume_key: bytes | None = resume_key
         if resume_key is None:
             resume_key = self._end if reverse else self._start
         rows = self._iter_rows(resume_key, reverse=reverse)
@@ -160,10 +158,10 @@ class RangeReader:
             key, row = pair
             if row == _ABSENT:
                 # Appending NUL gives the smallest key after ``key``.
-                next_bound = key if reverse else key + b"\0"
+                next_resume_key = key if reverse else key + b"\0"
                 skipped_count += 1
                 if skipped_count == _MAX_SKIPPED_KEYS:
-                    return ListingPage(items, folders, next_bound, size_bytes, is_interrupted=True)
+                    return ListingPage(items, folders, next_resume_key, size_bytes, is_interrupted=True)
                 continue
             folder = extract_folder_prefix(key, prefix, delimiter) if delimiter else None
             item = _EMPTY_ITEM if keys_only or folder is not None else unpack_item(row)
@@ -171,37 +169,37 @@ class RangeReader:
             count = len(items) + len(folders)
             exceeds_max_bytes = max_bytes is not None and size_bytes + added_bytes > max_bytes
             if count == limit or (count > 0 and exceeds_max_bytes):
-                return ListingPage(items, folders, next_bound, size_bytes)
+                return ListingPage(items, folders, next_resume_key, size_bytes)
             size_bytes += added_bytes
             if folder is None:
                 items.append((key, item))
-                next_bound = key if reverse else key + b"\0"
+                next_resume_key = key if reverse else key + b"\0"
                 continue
             folders.append(folder)
             # Seek past the folder's other keys. ``prefix_end`` is None if no key can follow them.
-            next_bound = folder if reverse else prefix_end(folder)
-            if next_bound is None:
+            next_resume_key = folder if reverse else prefix_end(folder)
+            if next_resume_key is None:
                 break
-            rows = self._iter_rows(next_bound, reverse=reverse)
+            rows = self._iter_rows(next_resume_key, reverse=reverse)
         return ListingPage(items, folders, None, size_bytes)
 
     def read_rows(
         self, limit: int, resume_key: bytes | None, *, reverse: bool
     ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
-        """Return up to ``limit`` (key, row) pairs, and the bound for the next call (None at the end).
+        """Return up to ``limit`` (key, row) pairs, and the next call's ``resume_key`` (None at the end).
 
         Unlike ``read_page``, this copies no values. More rows may follow even if the list is empty.
         """
         if resume_key is None:
             resume_key = self._end if reverse else self._start
         rows = list(islice(self._iter_rows(resume_key, reverse=reverse), limit))
-        next_bound = None
+        next_resume_key = None
         if len(rows) == limit:
             last_key, _ = rows[-1]
-            next_bound = last_key if reverse else last_key + b"\0"
+            next_resume_key = last_key if reverse else last_key + b"\0"
         if self._old_rows or self._is_hidden is not None:
             rows = [pair for pair in rows if pair[1] != _ABSENT]
-        return rows, next_bound
+        return rows, next_resume_key
 
     def _iter_rows(self, bound: bytes | None, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the rows from ``bound``, or in reverse over those before it (None: from the end)."""

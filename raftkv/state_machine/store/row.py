@@ -25,8 +25,8 @@ from functools import lru_cache
 from struct import Struct
 from typing import NamedTuple
 
-# The smallest client key, in its stored form. Lower keys are reserved for accounts, locks, elections,
-# services and shards (docs/decisions/10-state-machine.md).
+# The stored form of the smallest client key, a single NUL byte. Lower keys are reserved for accounts, locks,
+# elections, services and shards (docs/decisions/10-state-machine.md).
 FIRST_CLIENT_KEY = b"\x00\xff"
 # The prefix of users, roles and tokens.
 ACCOUNTS_PREFIX = b"\x00auth/"

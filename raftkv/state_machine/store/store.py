@@ -75,7 +75,7 @@ class Store:
         self.size_bytes = 0
         self._rows = OrderedRows()
         self._open_snapshots: list[StoreSnapshot] = []
-        # The number of rows that ``commit_in_slices`` handles between yields. The simulator lowers it.
+        # The number of rows that a large command changes between yields. The simulator lowers it.
         self.rows_per_slice = SLICE_ROWS
         self.leased_keys = LeasedKeyIndex()
         # The leases that have just lost their last key. The state machine processes and clears this list.
@@ -251,8 +251,7 @@ class Store:
         for row_batch in batched(new_rows.items(), self.rows_per_slice):
             changes += draft._write_rows(dict(row_batch))
             yield
-        # A snapshot may be opened between slices, so repeat until all open snapshots have received the old
-        # rows.
+        # A snapshot may be opened between slices, so repeat until all open snapshots have the old rows.
         notified: list[StoreSnapshot] = []
         while snapshots := [snapshot for snapshot in self._open_snapshots if snapshot not in notified]:
             for change_batch in batched(changes, self.rows_per_slice):

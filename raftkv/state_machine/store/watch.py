@@ -265,8 +265,8 @@ class WatchHub:
         self.cached_searcher: _LargeRevisionSearcher | None = None
         # The number of ``wake_all_with_heartbeat`` calls, by which a woken watcher can detect a heartbeat.
         self.heartbeat_count = 0
-        # How many watchers belong to requests that wait for locks (which have their own limit) or queue jobs.
-        # Callers maintain this count.
+        # How many watchers don't count towards the limit on watches: those of requests that wait for jobs, or
+        # for locks (which have their own limit). Callers maintain this count.
         self.limit_exempt_watcher_count = 0
         self.is_closed = False
         self.on_new_watcher: Callable[[], None] = lambda: None
@@ -301,7 +301,10 @@ class WatchHub:
     def watch_range(
         self, start: bytes, end: bytes | None, after: int | None, wake: Callable[[], None]
     ) -> Watcher:
-        """Watch a key range, like ``watch_key``. Each distinct range adds a binary search to every poll."""
+        """Watch a key range, like ``watch_key``.
+
+        Each distinct range adds a binary search to every poll that examines changes.
+        """
         return self._add_watcher(self._range_groups.setdefault((start, end), {}), start, end, after, wake)
 
     def _add_watcher(
@@ -370,7 +373,10 @@ class WatchHub:
         return self.cached_searcher
 
     def poll_changes(self) -> None:
-        """Check the store for changes. This is called very often, so it must be cheap if there are none."""
+        """Schedule wake-ups for the watchers whose keys may have changed since the last call.
+
+        This is called very often, so it must be cheap if nothing has changed.
+        """
         revision = self.store.revision
         if self._backdated_change_count != self.store.backdated_change_count:
             # An etcd import added changes to a past revision. Wake all watchers, so that their pulls fail.

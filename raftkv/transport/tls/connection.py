@@ -19,7 +19,7 @@ from raftkv.transport.tls.trust import TrustTrackingSslContext
 
 # The maximum plaintext size of a TLS record.
 _MAX_RECORD_BYTES = 16_384
-# Bytes to encrypt per event loop iteration. A batch takes a millisecond or two.
+# How much of a large write to encrypt per event loop iteration. A batch takes a millisecond or two.
 _ENCRYPT_BATCH_BYTES = 1 << 20
 # Every TLS connection begins with this byte.
 _HANDSHAKE_RECORD_TYPE = 0x16
@@ -150,7 +150,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             self.flush_encrypted_data()
             return
         except (ssl.SSLError, OSError) as error:
-            # The outgoing buffer contains a TLS alert with the reason.
+            # If OpenSSL rejected the client, the outgoing buffer contains a TLS alert with the reason.
             self._reject_handshake(self._outgoing_bio.read())
             self._callbacks.on_handshake_failed(self, error)
             return

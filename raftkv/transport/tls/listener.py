@@ -111,7 +111,7 @@ class TlsProtocolFactory:
             del self._ready_handshakes[connection]
             connection.continue_handshake()
             if connection in self._handshake_timers:
-                # The handshake is unfinished, and waits for its client again.
+                # We now wait for the client to send more data, or to disconnect after a rejection.
                 self._idle_since_s[connection] = loop.time()
             if perf_counter() >= deadline_s:
                 break

@@ -16,7 +16,7 @@ from raftkv.transport.tls.trust import ConnectionTrustTracker
 
 logger = get_logger(__name__)
 
-# A new certificate is only used once it is this old, because other machines' clocks may be behind.
+# How long to defer a reloaded certificate after it becomes valid, since other machines' clocks may be behind.
 _CLOCK_SKEW_S = 5.0
 _WARNING_INTERVAL_S = 12 * 3600.0
 # Warn this long before a certificate expires, but only in the last fifth of its lifetime.

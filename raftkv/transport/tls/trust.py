@@ -2,8 +2,8 @@
 
 TLS verifies a certificate only during the handshake, and Python doesn't expose which CA verified it. When a
 CA is removed or expires, we therefore close every connection that it may have verified. For example, a client
-connects while CAs A and B are trusted. Adding C doesn't affect its connection, but removing either A or B
-closes it. The client then reconnects, and is verified again.
+connects with a certificate while CAs A and B are trusted. Adding C doesn't affect its connection, but
+removing either A or B closes it. The client then reconnects, and is verified again.
 
 Incoming connections are closed immediately. Outgoing connections are owned by an HTTP client, so their next
 read or write fails instead, which makes the HTTP client close them. That happens promptly, because peer links
@@ -53,10 +53,10 @@ class ConnectionTrustTracker:
 
     def __init__(self) -> None:
         self._connections: dict[asyncio.BaseTransport, _VerificationRecord] = {}
-        # No open connection expires before this time.
+        # No connection in ``_connections`` expires before this Unix time.
         self._next_expiry_at_s = inf
         # The Unix time of the last call to ``close_expired``. ``check_still_trusted`` runs on every read and
-        # write, and uses this instead of the clock.
+        # write of an outgoing connection, and uses this instead of the clock.
         self._expiry_checked_at_s = -inf
         # None until the first certificate reload, before which no CA can have been removed.
         self._trusted_cas: CaBundle | None = None

@@ -58,7 +58,6 @@ class SnapshotOffer(WireStruct, frozen=True):
     term: Term
     # Identifies the last log entry that the snapshot includes.
     meta: SnapshotMeta
-    # The snapshot's encoded cluster membership.
     encoded_membership: bytes
 
 
@@ -133,9 +132,10 @@ class SnapshotStreamDecoder:
         return items
 
     def _read_record(self) -> tuple[_RecordType, bytes] | None:
-        """Consume the next record, and return its type and payload, or None if it is incomplete.
+        """Consume the next record, and return its type and payload.
 
-        Raises ``WireError`` if the record is invalid or out of order.
+        Returns None if the record is incomplete, or the stream has ended. Raises ``WireError`` if the record
+        is invalid or out of order.
         """
         buffer = self._buffer
         if len(buffer) < _HEADER_WITH_CRC.size or self.is_done:

@@ -31,9 +31,8 @@ from raftkv.client.http.websocket.protocol import SansIoWebSocket
 from raftkv.client.requests import BufferedResponse, Request
 from raftkv.client.runtime.threads import current_waiter
 
-# Limits per endpoint. There must be a socket for each of the ``MAX_HTTP_CALLS`` concurrent calls that the
-# client may make. Falling back to REST takes several times the CPU time, which would make the client slowest
-# when it has a backlog.
+# Limits per endpoint. Each of ``MAX_HTTP_CALLS`` concurrent calls needs its own socket. Falling back to REST
+# takes several times the CPU time, which would make the client slowest when it has a backlog.
 MAX_SOCKETS = MAX_HTTP_CALLS
 _MAX_OPENING_SOCKETS = 8
 
@@ -164,7 +163,7 @@ class BlockingWebSocketPool:
         finalize(self, self._free_list.abort_all)
 
     def after_fork(self) -> None:
-        """Discard the inherited sockets. The HTTP transport deals with those that are carrying a call."""
+        """Discard the inherited sockets. The HTTP transport detaches those that are carrying a call."""
         self._sockets = WeakSet()
         self._free_list.abort_all()
 
@@ -214,7 +213,7 @@ class BlockingWebSocketPool:
         self.retire()
 
     def _poll_opening_socket(self) -> None:
-        """Poll the oldest opening socket for its handshake response, and back off if opening has failed."""
+        """Poll the next opening socket for its handshake response, and back off if opening has failed."""
         try:
             socket = self._free_list.opening.pop(0)
         except IndexError:

@@ -89,7 +89,8 @@ class WebSocketCall(Protocol):
     def wait(self, until: float = inf) -> Awaitable[None]:
         """Wait until the call finishes, or until the monotonic time ``until``.
 
-        The wait may overshoot by up to ``WAIT_RESOLUTION_S``, which avoids a timer per call.
+        Only a call's first wait may have a deadline. It can overshoot by up to ``WAIT_RESOLUTION_S``, which
+        avoids a timer per call.
         """
 
     def close(self) -> None: ...
@@ -187,8 +188,7 @@ class WebSocketDispatcher:
         # OpenTelemetry instruments the HTTP library, so it wouldn't see a WebSocket call.
         if self._instrumentor_module in sys.modules and self._is_tracing_active():
             return None
-        # ``allowed_endpoints.allowlist`` is an allowlist that only tests set. Leave it to REST to raise the
-        # error.
+        # Only tests set an allowlist. The REST path raises the error for a disallowed endpoint.
         if allowed_endpoints.allowlist is not None and not allowed_endpoints.is_allowed(endpoint):
             return None
         target = build_request_target(request, timeout_params)
@@ -283,7 +283,7 @@ class WebSocketDispatcher:
         return self._pools.setdefault(endpoint, _CachedPool(pool, auth_headers, cluster_id, tls))
 
     def _is_tracing_active(self) -> bool:
-        """Return whether OpenTelemetry may record the current request.
+        """Return whether OpenTelemetry may record the current request. It doesn't in an unsampled trace.
 
         Only modules that the application has already imported are used.
         """

@@ -105,7 +105,7 @@ class SansIoWebSocket:
         return []
 
     def handle_call_response(self, response: CallResponse) -> BufferedResponse | RequestNotSent | NoResponse:
-        """Convert a response into the call's result. A ``connection: close`` header retires the socket."""
+        """Convert a response into the call's result. A ``connection: close`` header sets ``is_draining``."""
         if response.status == STATUS_USE_REST:
             return RestFallbackRequired()
         if response.status == STATUS_CANCELLED:

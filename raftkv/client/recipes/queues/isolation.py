@@ -43,14 +43,13 @@ class WorkerLock:
 
     @property
     def allows_new_holders(self) -> bool:
-        """Whether no holder has or awaits exclusive mode. Also true if the lock isn't held at all."""
         return not self._upgraders
 
     async def acquire_shared_and_fetch(self, holder: object, fetch_job: Callable[[], Awaitable[T]]) -> T:
         """Acquire the lock in shared mode, and return the result of ``fetch_job`` with the lock still held.
 
-        If another holder upgrades meanwhile, cancel ``fetch_job``, release the lock, and start over once it
-        is shared again. The caller must call ``release``, even after an error.
+        If another holder upgrades meanwhile, cancel ``fetch_job``, release the lock, and start over once
+        exclusive mode has ended. The caller must call ``release``, even after an error.
         """
         while True:
             await self._notifier.wait_until(lambda: not self._upgraders)

@@ -23,9 +23,8 @@ MAX_BURST_S = 0.25
 class JobBurst:
     """A series of consecutive jobs from one queue in one slot.
 
-    The slot holds ``worker_lock`` in shared mode during the burst. A job that is suspected of crashing its
-    process takes that lock exclusively, in order to run alone (``isolation.py``), which ends the other
-    bursts.
+    The slot holds ``worker_lock`` in shared mode during the burst. A job that must run alone
+    (``isolation.py``) upgrades that lock to exclusive mode, which stops all bursts from prefetching.
 
     ``worker_max_jobs`` is ``inf`` if the worker has no limit.
     """
@@ -47,8 +46,8 @@ class JobBurst:
         # Set by ``start_timer``, when the first job has arrived.
         self._deadline = 0.0
 
-        # A worker that exits after ``worker_max_jobs`` must serve every queue before then. With 12 jobs and 3
-        # queues, for example, a burst has at most 4 jobs. The limit may be fractional.
+        # A worker that exits after ``worker_max_jobs`` should serve every queue before then. With 12 jobs and
+        # 3 queues, for example, a burst has at most 4 jobs. The limit may be fractional.
         self._max_burst_jobs = min(MAX_BURST_JOBS, worker_max_jobs / queue_count)
 
     def start_timer(self) -> None:

@@ -23,7 +23,7 @@ from raftkv.client.requests import Request, build_query
 from raftkv.client.runtime.interface import Notifier, Runtime, StepSchedule, Task
 from raftkv.errors import JobLost, RaftkvError
 
-# A job that was never received is released by the second reconciliation that finds it.
+# A job that was never received is released by the second periodic reconciliation that finds it.
 RECONCILE_INTERVAL_S = 2.0
 # Reconciliations share a thread pool, and may wait for a free thread indefinitely.
 _RECONCILE_DELAY = StepSchedule(delay_s=RECONCILE_INTERVAL_S, max_delay_s=inf, pool_key="worker leases")
@@ -122,9 +122,10 @@ class WorkerLease:
         self.remove_reference(receipt)
 
     def abandon_delivery(self, receipt: str, *, uses_attempt: bool) -> None:
-        """Mark a delivery as orphaned. The next reconciliation releases it if the cluster still has it.
+        """Mark a delivery as orphaned, for example because the request to end it may have failed.
 
-        With ``uses_attempt``, the release is reported as a crash, so that the attempt counts.
+        The next reconciliation releases it if the cluster still has it. With ``uses_attempt``, the release is
+        reported as a crash, so that the attempt counts.
         """
         if uses_attempt:
             self._crashed_receipts.add(receipt)
@@ -171,7 +172,7 @@ class WorkerLease:
         )
 
     async def _run_periodic_maintenance(self) -> StepSchedule | None:
-        """Revoke or reconcile the lease. Return the delay until the next run, or None to stop."""
+        """Revoke or reconcile the lease. Return when to run again, or None to stop."""
         if self._is_idle or self._is_retired:
             await self.revoke_if_unused()
         if self._is_lost_or_revoked:

@@ -146,7 +146,7 @@ def reconcile_with_import_state(state: MachineState) -> None:
     This also runs after a snapshot is installed.
     """
     last_import = state.etcd.last_import
-    # An unsharded store files all of its leases under ``NO_SHARD``.
+    # In an unsharded store, all leases belong to ``NO_SHARD``.
     if state.shards is None and not last_import.is_running and state.leases.is_shard_paused(NO_SHARD):
         # The import has finished, or a backup taken during the import was restored.
         state.leases.resume_shard(NO_SHARD, state.time_ms)

@@ -65,11 +65,11 @@ def paginate_rows(rows: Iterable[KeyAndRow]) -> Iterator[list[KeyAndRow]]:
 class RangeCollector:
     """Collects the result of a range query.
 
-    While ``rows_needed`` is nonzero, pass the next rows to ``add`` in key order, or in descending key order
-    if ``needs_reverse_scan``. Then iterate over the collector or over ``iter_pages``.
+    While ``rows_needed`` is nonzero, pass the next rows to ``add_rows`` in key order, or in descending key
+    order if ``needs_reverse_scan``. Then iterate over the collector or over ``iter_pages``.
 
-    Sorting by anything but the key is a merge sort, so that no single call takes long: ``add`` sorts each
-    page, and ``iter_pages`` merges the pages lazily.
+    Sorting by anything but the key is a merge sort, so that no single call takes long: ``add_rows`` sorts
+    each page, and ``iter_pages`` merges the pages lazily.
     """
 
     def __init__(self, query: EtcdRange) -> None:

@@ -51,8 +51,8 @@ ResolvedOperation = EtcdPut | EtcdDelete | EtcdRange | ResolvedBranch
 class EtcdTxnExecutor(TxnExecutor):
     """Executes one transaction with etcd's semantics.
 
-    Call ``resolve_branches``, pass its result to ``execute_resolved_operation``, and then call ``commit``.
-    Until then, writes are buffered in ``_overlay``. Each operation spends its estimated CPU cost from
+    Call ``resolve_branches``, pass its result to ``execute_resolved_operation``, and then call ``commit``,
+    which applies the writes buffered in ``_overlay``. Each operation charges its estimated CPU cost to
     ``_budget``.
     """
 
@@ -220,8 +220,8 @@ class EtcdTxnExecutor(TxnExecutor):
 
 
 def _iter_reader_pages(reader: RangeReader, *, reverse: bool) -> Iterator[ScanPage]:
-    page, next_bound = reader.read_rows(SCAN_PAGE_ROWS, resume_key=None, reverse=reverse)
+    page, resume_key = reader.read_rows(SCAN_PAGE_ROWS, resume_key=None, reverse=reverse)
     yield page
-    while next_bound is not None:
-        page, next_bound = reader.read_rows(SCAN_PAGE_ROWS, next_bound, reverse=reverse)
+    while resume_key is not None:
+        page, resume_key = reader.read_rows(SCAN_PAGE_ROWS, resume_key, reverse=reverse)
         yield page

@@ -38,15 +38,15 @@ _PAGE_BYTES = 4 << 20
 _ITEM_OVERHEAD_BYTES = 200
 # The metadata sections, in reading order.
 _LEASES, _IDEMPOTENCY_KEYS, _SESSIONS = range(3)
-# Stands in for the sequence number of a client that has no stored results. Real numbers start at 1.
+# Stands in for the sequence number of a session that has no results to move. Real numbers start at 1.
 _NO_SEQ = 0
 
 # A metadata item's position, which serves as a cursor. Positions are compared as tuples:
 #
-#     ()                                       precedes all items
-#     (_LEASES, shard, lease id)
-#     (_IDEMPOTENCY_KEYS, key)
-#     (_CLIENTS, client id, sequence number)
+# - ``()``, which precedes all items
+# - ``(_LEASES, shard, lease id)``
+# - ``(_IDEMPOTENCY_KEYS, key)``
+# - ``(_SESSIONS, client id, sequence number)``
 _MetadataPosition = tuple[Any, ...]
 
 
@@ -165,7 +165,7 @@ def read_changed_rows(state: MachineState, shards: Collection[int], cursor: Sequ
 def read_keys_to_delete(
     state: MachineState, shards: Collection[int], start: bytes
 ) -> tuple[dict[int, list[bytes]], bytes | None]:
-    """Read the next keys to delete, because their shards have left this group.
+    """Read the next batch of keys that a finished or aborted move of ``shards`` has left in this group.
 
     Return the keys grouped by shard, and the ``start`` for the next call, or None if the scan is complete.
     """
@@ -195,16 +195,18 @@ def read_metadata_page(
 ) -> ShardMetadataPage:
     """Read a page of metadata: the state that is missing from the row chunks, or may be outdated in them.
 
-    ``cursor`` is the previous page's ``next_cursor``, or empty for the first page. Raises
-    ``ShardNotFrozenError`` unless each shard is frozen for this move, which its epoch identifies.
+    ``copy_started_at_ms`` is when the first rows were read. ``cursor`` is the previous page's
+    ``next_cursor``, or empty for the first page.
+
+    Raises ``ShardNotFrozenError`` unless each shard is frozen at its epoch in ``epoch_by_shard``.
     """
     assert state.shards is not None
     shard_states = {shard: state.shards.local_shards[shard] for shard in epoch_by_shard}
-    frozen_at: dict[int, tuple[int, int]] = {}
+    frozen_at_by_shard: dict[int, tuple[int, int]] = {}
     for shard, shard_state in shard_states.items():
         if shard_state.stage != ShardStage.FROZEN or shard_state.epoch != epoch_by_shard[shard]:
             raise ShardNotFrozenError("the source still serves a shard, or has frozen it for another move")
-        frozen_at[shard] = (shard_state.frozen_revision, shard_state.frozen_at_ms)
+        frozen_at_by_shard[shard] = (shard_state.frozen_revision, shard_state.frozen_at_ms)
 
     builders: list[_MetadataChunkBuilder] = []
     current_builder_by_shard: dict[int, _MetadataChunkBuilder] = {}
@@ -223,7 +225,7 @@ def read_metadata_page(
     chunks = [
         (builder.shard, builder.leases, builder.idempotency_keys, builder.sessions) for builder in builders
     ]
-    return ShardMetadataPage(chunks, next_cursor, frozen_at, state.leases.next_id)
+    return ShardMetadataPage(chunks, next_cursor, frozen_at_by_shard, state.leases.next_id)
 
 
 def _iter_metadata(
@@ -250,7 +252,7 @@ def _iter_renewed_or_empty_leases(
             if position < start:
                 continue
             lease = _export_lease(state, lease_id)
-            _id, ttl_ms, expires_at_ms, _origin = lease
+            _id, ttl_ms, expires_at_ms, _metadata = lease
             # A renewal changes no row, so ``read_changed_rows`` misses it.
             renewed_at_ms = expires_at_ms - ttl_ms
             if renewed_at_ms >= copy_started_at_ms or not state.store.count_leased_keys(lease_id):

@@ -1,8 +1,9 @@
-"""Applies the commands by which a Raft cluster joins or leaves a sharded store as one of its groups.
+"""Applies the commands (*steps*) by which a Raft cluster joins or leaves a sharded store as a group.
 
-The home cluster, which coordinates the groups, sends these commands (``state_machine/commands/steps.py``).
-They may be delayed, duplicated, or come from a home cluster that has since been restored under a new cluster
-id, so they are checked against the group's current state. See docs/decisions/48-identity-of-groups.md.
+The home cluster, which coordinates the groups, sends these steps (``state_machine/commands/steps.py``). They
+may be delayed, duplicated, or come from a home cluster that has since been restored under a new cluster id,
+so all but ``FenceGroup`` are checked against the group's current membership. See
+docs/decisions/48-identity-of-groups.md.
 """
 
 from __future__ import annotations
@@ -35,7 +36,10 @@ _INITIAL_HOME_SHARD_STATE = LocalShardState(ShardStage.SERVING, epoch=1, may_hav
 def execute_membership_step(
     state: MachineState, home_cluster_id: str, step: steps.AnyMembershipStep
 ) -> str | None:
-    """Apply a step. Return the reason if it is rejected, or else None. Raises ValueError if malformed."""
+    """Apply a step that ``home_cluster_id`` has sent. Return None, or the reason for rejecting it.
+
+    A rejected step has no effect. Raises ValueError if the step is malformed.
+    """
     sets_home_cluster = isinstance(
         step, steps.BeginSharding | steps.JoinStore | steps.BecomeHomeCluster | steps.SwitchHomeCluster
     )
@@ -127,8 +131,8 @@ def _join_sharded_store(state: MachineState, membership: GroupMembership, min_re
 def _advance_revision_and_lease_ids(state: MachineState, min_revision: int) -> None:
     """Raise this group's revision and the next lease id to at least ``min_revision``.
 
-    That number exceeds all revisions, fencing tokens and lease ids that clients may remember from a replaced
-    group. Every group must skip past them, because any group may receive the replaced group's shards.
+    When a group is replaced, that number exceeds all revisions, fencing tokens and lease ids that clients may
+    remember from it. Every group must skip past them, because any group may receive its shards.
     """
     state.store.revision = max(state.store.revision, min_revision)
     state.leases.next_id = max(state.leases.next_id, min_revision)
@@ -157,7 +161,7 @@ def _take_over_as_home(state: MachineState, home_cluster_id: str, encoded_table:
         return "clients have created leases, locks or keys with a TTL since the restore. Wait until they end"
     if rejection := _initialize_group_state(state, membership, _INITIAL_HOME_SHARD_STATE):
         return rejection
-    # Only the other groups' copies of the table have version numbers.
+    # The home cluster stores its own table without version numbers.
     state.store.put(
         OWNER_TABLE_KEY, table._replace(version=0, accounts_version=0).encode(), content_type=None
     )
@@ -251,7 +255,7 @@ def _confirm_group(
     for shard, shard_state in enumerate(confirmed_shards):
         group.set_shard_state(shard, shard_state)
     _update_membership(state, group.membership._replace(status=GroupMembershipStatus.MEMBER))
-    # Restart the countdown of the leases that predate sharding (``NO_SHARD``), and of those in served shards.
+    # Resume the leases that predate sharding (``NO_SHARD``), and those in served shards.
     served_shards = [shard for shard in range(SHARDS) if group.served_shard_flags[shard]]
     for shard in (NO_SHARD, *served_shards):
         state.leases.resume_shard(shard, state.time_ms)

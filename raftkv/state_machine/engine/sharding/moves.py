@@ -177,10 +177,10 @@ def _import_leases_and_rows(state: MachineState, chunk: steps.ImportShardChunk) 
         for lease_id in state.leases.list_ids_without_keys(chunk.shard, state.store.leased_keys.key_counts):
             state.leases.remove(lease_id)
     state.store.revision = max(state.store.revision, chunk.source_revision)
-    for lease_id, ttl_ms, expires_at_ms, origin in chunk.leases:
+    for lease_id, ttl_ms, expires_at_ms, packed_metadata in chunk.leases:
         # Pause the lease by moving its expiry into the far future. ``ActivateShard`` moves it back.
         paused_expiry_ms = PAUSE_OFFSET_MS + expires_at_ms
-        state.leases.add(lease_id, Lease.from_packed_fields(ttl_ms, paused_expiry_ms, origin))
+        state.leases.add(lease_id, Lease.from_packed_fields(ttl_ms, paused_expiry_ms, packed_metadata))
     # Rows keep their revisions, so entity tags and fencing tokens stay valid.
     state.store.import_rows(chunk.rows or ())
 
@@ -200,7 +200,7 @@ def _is_next_expected_chunk(shard_state: LocalShardState, chunk: steps.ImportSha
 
 def _validate_chunk(group: GroupShardState, chunk: steps.ImportShardChunk) -> None:
     """Raise ValueError if the chunk has invalid rows or leases, which would make snapshots unreadable."""
-    lease_ids = {lease_id for lease_id, _ttl_ms, _expires_at_ms, _origin in chunk.leases}
+    lease_ids = {lease_id for lease_id, _ttl_ms, _expires_at_ms, _metadata in chunk.leases}
     if any(group.shard_of_lease(lease_id) != chunk.shard for lease_id in lease_ids):
         raise ValueError("a lease belongs to another shard")
     for key, row in chunk.rows or ():

@@ -102,12 +102,13 @@ class ShardOwnerTable(NamedTuple):
     first_sharded_lease_id: int = 0
     # The clusters that were replaced by restored ones.
     fenced_cluster_ids: Sequence[str] = ()
-    # In another group's copy of the table: the home cluster's revision at which the table was stored. The
-    # home cluster itself stores 0 here.
+    # The home cluster's revision at which the table was stored. The home cluster itself stores 0 here, and
+    # uses the revision of ``OWNER_TABLE_KEY``.
     version: int = 0
     # In another group's copy of the table: the version of the users, roles and tokens copied along with it.
     accounts_version: int = 0
-    # When a group last left the store, taking the change history of its keys with it. 0 if none has.
+    # When a group was last removed or replaced, taking the change history of its keys with it. If none was,
+    # these three fields are 0, and aren't encoded.
     last_group_removal_wall_ms: int = 0  # Only for display.
     last_group_removal_revision: int = 0  # The home cluster's revision.
     last_group_removal_timeline_ms: int = 0  # On the clock of the home cluster's ``Timeline``.
@@ -150,7 +151,7 @@ class ShardOwnerTable(NamedTuple):
 
     @staticmethod
     def decode(data: bytes) -> ShardOwnerTable:
-        home, encoded_groups, encoded_owners, *metadata = msgpack.unpackb(data, use_list=False)
+        home_group_name, encoded_groups, encoded_owners, *metadata = msgpack.unpackb(data, use_list=False)
         names: dict[int | None, str] = {index: name for index, (name, *_) in enumerate(encoded_groups)}
         names[None] = _NO_GROUP
         groups = {name: GroupEntry(*fields) for name, *fields in encoded_groups}
@@ -160,7 +161,7 @@ class ShardOwnerTable(NamedTuple):
             )
             for group, epoch, target, is_aborting, former, desired, reason in encoded_owners
         ]
-        return ShardOwnerTable(home, groups, owners, *metadata)
+        return ShardOwnerTable(home_group_name, groups, owners, *metadata)
 
     def referenced_group_names(self) -> set[str]:
         """Return the names of the groups that own a shard or take part in a move, and maybe ``_NO_GROUP``."""
