@@ -42,7 +42,7 @@ class Address:
     port: int
 
     @property
-    def is_wildcard(self) -> bool:
+    def is_anywhere(self) -> bool:
         """Whether this is a wildcard address, at which a node can listen but can't be reached."""
         # NB: the OS also accepts "0" and "::0" as wildcard addresses.
         return self.host in ("*", "0") or (_is_ip(self.host) and ip_address(self.host).is_unspecified)

@@ -162,7 +162,7 @@ def parse_peer_address(value: str) -> str:
         address = Address.parse(value, "address")
     except FatalNodeError:
         raise BadRequest("address must be the node's peer address, as HOST:PORT") from None
-    if address.is_wildcard:
+    if address.is_anywhere:
         raise BadRequest(
             f"other nodes can't connect to {address}, a wildcard address: give the node's host name or IP"
         )

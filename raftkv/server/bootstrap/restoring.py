@@ -118,7 +118,7 @@ def _is_created_by_this_restore(config: Config, cluster_id: str) -> bool:
     A restored cluster's id starts with a fingerprint of the restore options, so even a member that joined
     later can tell.
     """
-    return cluster_id.startswith(config.restore_fingerprint)
+    return cluster_id.startswith(config.restore_mark)
 
 
 async def restore_in_subprocess(config: Config, directory: Path, restore_time: str) -> str:
@@ -178,7 +178,7 @@ def _build_receipt_name(config: Config) -> str:
     address of the member with the lowest id is used, so that scaling the cluster doesn't change the name.
     """
     address = str(config.cluster[min(config.cluster)])
-    return f"{config.restore_fingerprint}-{crc32(address.encode()):08x}"
+    return f"{config.restore_mark}-{crc32(address.encode()):08x}"
 
 
 async def _run_python_module(module: str, *arguments: str) -> bytes:
@@ -282,7 +282,7 @@ class _StartupRestorer:
             marker = msgspec.json.decode(
                 self._files.read(self._staging_dir / _STAGING_MARKER_NAME), type=_StagingCompleteMarker
             )
-            is_same_restore = marker.restore_fingerprint == self._config.restore_fingerprint
+            is_same_restore = marker.restore_fingerprint == self._config.restore_mark
             if is_same_restore and read_identity(self._files, self._staging_dir):
                 return marker.restore_point
         return None
@@ -294,7 +294,7 @@ class _StartupRestorer:
         restored. Raises ``ClusterExistsError`` if the restored cluster already exists.
         """
         config = self._config
-        fingerprint = self._config.restore_fingerprint
+        fingerprint = self._config.restore_mark
         # A query must identify its sender. No data is staged yet, so use a throwaway data directory id.
         local_member = build_local_member_info(
             config, NodeIdentity(config.node_id, generate_hex_id(self._files))
@@ -351,9 +351,7 @@ class _StartupRestorer:
             file = self._files.create(path)
             try:
                 file.append(
-                    msgspec.json.encode(
-                        _StagingCompleteMarker(self._config.restore_fingerprint, restore_point)
-                    )
+                    msgspec.json.encode(_StagingCompleteMarker(self._config.restore_mark, restore_point))
                 )
                 file.sync()
             finally:

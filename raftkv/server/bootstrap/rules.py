@@ -76,15 +76,14 @@ class InitialMember:
     restored_time: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class RestorePoint:
+class RestorePoint(msgspec.Struct, frozen=True):
     """The point in time to which a node has restored a backup at startup."""
 
     # A UTC timestamp that sorts chronologically, or "" if the backup covers a single point in time.
     time: str
 
     # Whether the backup was restored to its end, which may include writes after ``time``.
-    is_end_of_backup: bool
+    is_end_of_backup: bool = msgspec.field(name="is_end")
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +118,7 @@ def build_local_member_info(
         initial_members=tuple(sorted(config.cluster)),
         checksum="" if restored_data is None else restored_data.checksum,
         feature_level=FEATURE_LEVEL,
-        restore_fingerprint="" if restore_point is None else config.restore_fingerprint,
+        restore_fingerprint="" if restore_point is None else config.restore_mark,
         restored_time="" if restore_point is None else restore_point.time,
     )
 

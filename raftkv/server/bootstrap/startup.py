@@ -106,7 +106,7 @@ def load_startup_state(
     corruption_findings = _log_and_list_corruption(storage, repaired_corruption)
 
     machine = KvMachine() if machine is None else machine
-    machine.work_limit = config.effective_work_budget
+    machine.work_limit = config.work_limit
     last_applied = storage.snapshot or NO_SNAPSHOT
     recovered_log = storage.recovery.log
     entry_count = len(recovered_log.entries)

@@ -251,7 +251,7 @@ class SimServer:
         try:
             startup = load_startup_state(config, self.files, identity, self.machine)
 
-            # Set the limit directly, because ``Config.effective_work_budget`` would increase a small one.
+            # Set the limit directly, because ``Config.work_limit`` would increase a small one.
             self.machine.work_limit = work_limit
         except PowerCut:
             self.expected_disk.record_interrupted_startup(

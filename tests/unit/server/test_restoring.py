@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import msgspec
 import pytest
 
 from raftkv import Node, backup
@@ -251,12 +252,10 @@ async def test_with_both_options_a_node_creates_the_cluster_or_joins_it(members:
 
 def test_the_mark_of_a_restore_is_stable_and_depends_on_each_option(tmp_path: Path) -> None:
     config = replace(configs(tmp_path, 1)[0], restore_from="s3://backups/prod")
-    assert (
-        config.restore_fingerprint == replace(config, restore_at="latest").restore_fingerprint == "a3e19aae"
-    )
+    assert config.restore_mark == replace(config, restore_at="latest").restore_mark == "a3e19aae"
     changes: dict[str, Any] = {"from": "other", "at": "1h", "name": "2", "group": "g2", "bump_revision": 0}
     for name, value in changes.items():
-        assert replace(config, **{f"restore_{name}": value}).restore_fingerprint != config.restore_fingerprint
+        assert replace(config, **{f"restore_{name}": value}).restore_mark != config.restore_mark
 
 
 async def test_members_whose_files_differ_create_no_cluster(
@@ -301,3 +300,10 @@ def test_an_interrupted_installation_continues(tmp_path: Path, renames: int) -> 
     replaced = tmp_path / f"replaced-by-{'b' * 16}"
     assert OsFileSystem().list_directory(tmp_path) == ["IDENTITY", "MANIFEST", replaced.name, "tls.key"]
     assert [(each / "MANIFEST").read_text() for each in (replaced, tmp_path)] == list(ids.values())
+
+
+def test_staging_marker_keeps_its_released_format() -> None:
+    released = b'{"mark":"abc","moment":{"time":"2026-12-31T12:00:00Z","is_end":true}}'
+    marker = msgspec.json.decode(released, type=restoring._StagingCompleteMarker)
+    assert marker.restore_point.is_end_of_backup
+    assert msgspec.json.encode(marker) == released
