@@ -196,7 +196,7 @@ class NodeInterface(UnprivilegedNode, Protocol):
         """Return a backup of the state machine's current state.
 
         Raises ``NoQuorum`` if nothing has been applied yet, ``TooManyRequests`` if too many backups are open,
-        and ``BadRequest`` if a custom state machine does not support backups.
+        and ``BadRequest`` if the node runs without the cluster's custom state machine.
         """
         ...
 
