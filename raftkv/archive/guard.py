@@ -74,7 +74,7 @@ class ArchiveErrorGuard:
         self.unknown_error_reason: str | None = None
 
     @property
-    def is_erased(self) -> bool:
+    def is_file_erased(self) -> bool:
         """Whether the file was erased and hasn't been recreated yet."""
         return self._erase_cause is not None
 
@@ -150,7 +150,7 @@ class ArchiveErrorGuard:
             raise make_blocked_error(reason) from None
 
     def _erase_corrupt_file(self, error: Exception) -> None:
-        if not self.is_erased:
+        if not self.is_file_erased:
             logger.warning(
                 "Can't use the archive: erasing it, and fetching it from the other members",
                 file=str(self._file.path),

@@ -23,7 +23,7 @@ from raftkv.consensus.types import NodeId
 from raftkv.state_machine.engine.restore import choose_unused_revision, convert_for_new_cluster
 from raftkv.state_machine.store.row import MAX_REVISION
 from raftkv.storage.backup import BackupSummary, read_backup_chunks
-from raftkv.storage.bootstrap import check_directory_empty, write_seed_data
+from raftkv.storage.bootstrap import check_directory_empty, write_restored_data
 from raftkv.storage.datadir import lock_data_dir
 from raftkv.storage.disk import OsFileSystem
 
@@ -153,7 +153,7 @@ def populate_data_dir(
     revision: int,
     is_clock_revision: bool,
 ) -> str:
-    """Write a backup part to an empty data directory, and return the checksum of the node's initial data.
+    """Write a backup part to an empty data directory, and return the checksum of the node's restored data.
 
     ``revision`` is the new cluster's first revision. Where it is stored depends on ``is_clock_revision``:
 
@@ -175,7 +175,7 @@ def populate_data_dir(
                 advance(len(chunk))
 
         check_directory_empty(file_system, config.data_dir)
-        identity = write_seed_data(
+        identity = write_restored_data(
             file_system,
             config.data_dir,
             config.node_id,

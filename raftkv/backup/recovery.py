@@ -14,7 +14,7 @@ from raftkv.config import Config
 from raftkv.server.bootstrap.force_new_cluster import SurvivingNodeState, load_surviving_node_state
 from raftkv.server.bootstrap.rules import build_initial_cluster_state, build_local_member_info
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
-from raftkv.storage.bootstrap import check_directory_empty, initialize_log, write_seed_data
+from raftkv.storage.bootstrap import check_directory_empty, initialize_log, write_restored_data
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import generate_hex_id
 
@@ -70,7 +70,7 @@ def _bootstrap_from_survivor(config: Config, survivor: SurvivingNodeState, revis
     chunks = convert_for_new_cluster(survivor.machine.export(), revision)
     with hold_data_dir_lock(directory):
         check_directory_empty(file_system, directory)
-        identity = write_seed_data(
+        identity = write_restored_data(
             file_system,
             directory,
             config.node_id,

@@ -47,7 +47,7 @@ def extract(
     with open_backup(source, moment, progress) as backup, open_destination(file) as sink:
         backup.file.seek(0)
         shutil.copyfileobj(backup.file, sink)
-    return {"file": str(file), "moment": backup.formatted_moment, "bytes": sink.size_bytes}
+    return {"file": str(file), "moment": backup.timestamp, "bytes": sink.size_bytes}
 
 
 class OpenedBackup(NamedTuple):
@@ -55,13 +55,13 @@ class OpenedBackup(NamedTuple):
 
     Attributes:
         source: The path or URL that the caller passed.
-        file: The open file. For a continuous backup, a temporary file with the state at the chosen moment.
-        formatted_moment: That moment's timestamp, or None if the backup isn't continuous.
+        file: The open file. For a continuous backup, a temporary file with the state at the chosen time.
+        timestamp: That point in time as text, or None if the backup isn't continuous.
     """
 
     source: str
     file: IO[bytes]
-    formatted_moment: str | None
+    timestamp: str | None
 
     @property
     def display_path(self) -> Path:
@@ -70,9 +70,7 @@ class OpenedBackup(NamedTuple):
 
     def describe(self) -> dict[str, Any]:
         """Return the source and any point in time as JSON."""
-        return {"file": self.source} | (
-            {} if self.formatted_moment is None else {"moment": self.formatted_moment}
-        )
+        return {"file": self.source} | ({} if self.timestamp is None else {"moment": self.timestamp})
 
 
 def may_be_continuous_backup(source: str | Path) -> bool:
@@ -105,10 +103,10 @@ def open_backup(
             )
         elif isinstance(location, Path):
             with open_seekable(location) as file:
-                yield OpenedBackup(source, file, formatted_moment=None)
+                yield OpenedBackup(source, file, timestamp=None)
         else:
             with _download_to_temp_file(location, progress) as file:
-                yield OpenedBackup(source, file, formatted_moment=None)
+                yield OpenedBackup(source, file, timestamp=None)
 
 
 @contextmanager

@@ -50,7 +50,7 @@ MOVED_HEADER = "raftkv-moved"
 SERVED_SHARDS_HEADER = "Raftkv-Shards"
 
 
-class ClusterIdTracker:
+class ClusterIdPin:
     """The cluster id that a client is pinned to."""
 
     def __init__(self) -> None:

@@ -58,7 +58,7 @@ class LogDeduplicator:
         self._state_by_variant: dict[tuple[LogMessageKey, tuple[str, ...]], _SuppressionState] = {}
         self._variant_counts = Counter[LogMessageKey]()
 
-    def should_log(self, message: LogMessageKey, fields: Mapping[str, Any]) -> bool:
+    def try_take_log_slot(self, message: LogMessageKey, fields: Mapping[str, Any]) -> bool:
         """Return whether to log this warning. If not, count it for the summary."""
         non_numeric_values = tuple(
             str(value) for value in fields.values() if not isinstance(value, int | float)

@@ -3,7 +3,7 @@
 ``getaddrinfo`` can't be cancelled. In the event loop's small thread pool, abandoned lookups would delay all
 other lookups, as well as process exit. Therefore:
 
-- Each lookup runs in its own daemon thread. The ``SharedResolver``s of an event loop share one lookup in
+- Each lookup runs in its own daemon thread. The ``SharedDnsResolver``s of an event loop share one lookup in
   flight per host, port and address family.
 - A lookup outlives a caller that times out, and its result is cached for the caller's retry.
 - The cache is only used while a new lookup is slow, because a restarted container may have a new address.
@@ -152,7 +152,7 @@ def _drop_closed_loop_caches() -> None:
             _caches.pop(loop, None)
 
 
-class SharedResolver(AbstractResolver):
+class SharedDnsResolver(AbstractResolver):
     """A resolver that shares its lookups with all others on the same event loop.
 
     If there is no address after ``timeout_s``, it raises ``socket.gaierror``, and the lookup continues.
@@ -191,7 +191,7 @@ async def prefetch_addresses(url: str) -> bool:
         parsed = URL(url)
         address = Address(parsed.raw_host or "", parsed.port or 0)
         if not address.is_ip:
-            await SharedResolver(_PREFETCH_TIMEOUT_S).resolve(address.host, address.port)
+            await SharedDnsResolver(_PREFETCH_TIMEOUT_S).resolve(address.host, address.port)
     except (OSError, ValueError):
         return False
     return True

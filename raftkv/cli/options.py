@@ -282,7 +282,7 @@ pass_read_client = pass_client("5s", "Give up after this time.", writes=False)
 pass_write_client = pass_client("5s", "Give up after this time.", writes=True)
 
 
-class SubprocessCommand(click.Command):
+class ProgramRunningCommand(click.Command):
     """A click command that runs another program, as in ``raftkv lock NAME -- make test``.
 
     Its last click argument must be named ``command``, and receives the program's argv. If there is a ``--``,

@@ -15,18 +15,23 @@ AdvanceCallback = Callable[[int], None]
 
 @contextmanager
 def show_progress_bar(
-    unit: str, total: int | None, output: str, *, threshold: int = PROGRESS_THRESHOLD
+    unit: str,
+    total: int | None,
+    output: str | None = None,
+    *,
+    hidden: bool = False,
+    threshold: int = PROGRESS_THRESHOLD,
 ) -> Iterator[AdvanceCallback]:
     """Show a progress bar, and yield the function that advances it.
 
     ``unit`` is the label after the numbers, such as "keys". If it starts with "bytes", amounts are shown in
     MiB. ``total`` is None if it is unknown.
 
-    The bar is hidden if stderr isn't a terminal, if ``output`` (the command's ``--output``) is "json", or if
-    ``total`` is at most ``threshold``.
+    The bar isn't shown if ``hidden`` is set, if stderr isn't a terminal, if ``output`` (the command's
+    ``--output``) is "json", or if ``total`` is at most ``threshold``.
     """
     is_short = total is not None and total <= threshold
-    if output == "json" or is_short or not sys.stderr.isatty():
+    if hidden or output == "json" or is_short or not sys.stderr.isatty():
         yield lambda _: None
         return
     from rich.console import Console  # noqa: PLC0415 - heavy

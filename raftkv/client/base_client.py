@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, Self
 
-from raftkv.base.cluster_id import ClusterIdTracker
+from raftkv.base.cluster_id import ClusterIdPin
 from raftkv.client.http.availability import ConnectionState
 from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.recipes.lifecycle import ClientLifecycle
@@ -37,7 +37,7 @@ class BaseClient:
 
     # The next four members are package-internal. Leases, locks and similar objects call them on their client.
     @property
-    def _cluster_tracker(self) -> ClusterIdTracker:
+    def _cluster_tracker(self) -> ClusterIdPin:
         """The tracker of the cluster id, which changes after a restore or a recovery."""
         return self._executor.cluster_id_tracker
 

@@ -38,7 +38,7 @@ ZERO_TIMESTAMP = ClusterTimestamp(Term(0), 0)
 
 
 @dataclass(slots=True)
-class LeaderClock:
+class LeaderClusterClock:
     """A leader's source of cluster time for one term. ``now_ms`` is always the node's monotonic time.
 
     The clock stops one election timeout after the last commit or, on an idle leader, after the last confirmed

@@ -26,7 +26,7 @@ from raftkv.consensus.types import RaftTiming
 _SLOW_DISK_COOLDOWN_TIMEOUTS = 10
 
 
-class HealthTracker:
+class LocalHealthTracker:
     """Tracks this node's disk latency and any other reasons why it should not lead."""
 
     def __init__(self, timing: RaftTiming) -> None:

@@ -38,7 +38,7 @@ def build_lineage(
 ) -> tuple[str, ...]:
     """Return the lineage of a new cluster, dropping the oldest ids if there are too many.
 
-    ``source_lineage`` is that of the cluster's initial data, or empty if it starts without data.
+    ``source_lineage`` is that of the cluster's restored data, or empty if it starts without data.
     ``replaced_ids`` lists the clusters that previously ran on its nodes, newest first.
     """
     # The source cluster itself is the newest ancestor.

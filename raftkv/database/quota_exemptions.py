@@ -49,8 +49,9 @@ _LONGEST_INCREMENT_VALUE = b"%d" % -(1 << 63)
 
 
 class QuotaExemptionKind(IntEnum):
-    """A kind of exempt write. The value is how far it may exceed the quota, in percent.
+    """A kind of exempt write. The value is how far it may exceed the baseline, in percent of the quota.
 
+    The *baseline* is the larger of the quota and the smallest size seen while the store has been full.
     Kinds that help to free space have higher limits, so that the others can't block them.
     """
 
@@ -60,8 +61,9 @@ class QuotaExemptionKind(IntEnum):
     CLAIMS_AND_MOVED_VALUES = 4
     # Changing users, roles or tokens.
     ACCOUNTS = 5
-    # A transaction whose net growth fits in the quota, such as storing 3 KB and deleting 5 KB. It still needs
-    # a limit, because several nodes may count the same freed keys at once.
+    # A transaction that fits once it gets *credit* for the keys that it deletes or replaces: their size is
+    # subtracted from what it stores. For example, it stores 3 KB and deletes 5 KB. It still needs a limit,
+    # because several nodes may count the same freed keys at once.
     CREDITED_TRANSACTIONS = 8
 
     @property
@@ -87,7 +89,7 @@ class QuotaExemptionPolicy:
     def __init__(self, store: Store, quota: Quota) -> None:
         self._store = store
         self._quota = quota
-        # The smallest store size that ``can_admit`` has seen since a write last fit in the quota, if any.
+        # The smallest store size seen by an exempt write since a write last fit in the quota, if any.
         self._min_bytes_while_full: int | None = None
         # The total growth of the in-flight exempt writes.
         self._pending_growth_bytes = 0
@@ -99,7 +101,9 @@ class QuotaExemptionPolicy:
         """The store size that counts towards the quota."""
         return self._store.size_bytes + self._quota.overhead_bytes
 
-    def find_exemption(self, command: RequestCommand, adds_bytes: int) -> QuotaExemptWrite | None:
+    def observe_size_and_find_exemption(
+        self, command: RequestCommand, adds_bytes: int
+    ) -> QuotaExemptWrite | None:
         """Return the exemption that ``command`` needs, or None to leave it to the ordinary quota check.
 
         ``adds_bytes`` is the size of the client keys and values that the command may store. It doesn't
@@ -123,7 +127,7 @@ class QuotaExemptionPolicy:
             return None
         return QuotaExemptWrite(strictest_kind, self._estimate_stored_bytes(command))
 
-    def can_admit(self, write: QuotaExemptWrite) -> bool:
+    def observe_size_and_check_limit(self, write: QuotaExemptWrite) -> bool:
         """Record the full store's size, and return whether ``write`` is within its exemption's limit."""
         used_bytes = self._used_bytes
         quota_bytes = self._quota.limit_bytes
@@ -135,7 +139,7 @@ class QuotaExemptionPolicy:
         return projected_bytes <= baseline_bytes + self._allowed_excess_bytes(write)
 
     def make_quota_error(self, write: QuotaExemptWrite) -> QuotaExceeded:
-        """Build the error for a write that ``can_admit`` has denied."""
+        """Build the error for a write that ``observe_size_and_check_limit`` has denied."""
         quota = self._quota
         exemption_name = write.kind.name.lower().replace("_", " ")
         return QuotaExceeded(
@@ -234,7 +238,8 @@ class QuotaExemptionPolicy:
                 waiter_key = command.waiter_prefix + command.waiter
                 claim_bytes = _estimate_row_bytes(max(claim_key, waiter_key, key=len))
 
-                # Without a lease, a waiting worker gets the job: a copy of the job replaces its entry.
+                # A command that has no lease hands the job to a waiting worker. The *receipt*, a copy of the
+                # job, takes the place of that worker's key, so only its value counts.
                 job_copy_bytes = 0 if command.lease else MAX_RECEIPT_BYTES
                 return claim_bytes + key_overhead + job_copy_bytes
             case Txn():

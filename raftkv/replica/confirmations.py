@@ -22,7 +22,7 @@ from raftkv.replica.pending import Completion
 from raftkv.replica.tracker import TrackerContext
 
 
-class _ClientRequest(NamedTuple):
+class _ConfirmationRequest(NamedTuple):
     required_index: Index
     # The caller's opaque handle, which is returned with the result.
     ticket: Any
@@ -41,7 +41,7 @@ class PendingReplicationConfirmations:
         self._context = context
         self._resend_interval_ms = resend_interval_ms
         # Sorted by ``required_index``.
-        self._client_requests: deque[_ClientRequest] = deque()
+        self._client_requests: deque[_ConfirmationRequest] = deque()
         self._confirmed_index_by_member: dict[NodeId, Index] = {}
         self._highest_queried_index = Index(0)
         # When to repeat the queries, and when to check for expired requests; inf means never.
@@ -66,7 +66,7 @@ class PendingReplicationConfirmations:
 
     def add(self, index: Index, ticket: Any, deadline_ms: float) -> None:
         """Add a request. ``index`` must be applied locally, and must not decrease between calls."""
-        self._client_requests.append(_ClientRequest(index, ticket, deadline_ms))
+        self._client_requests.append(_ConfirmationRequest(index, ticket, deadline_ms))
         self._expiry_due_at_ms = min(self._expiry_due_at_ms, deadline_ms)
         self._register_as_active()
         # A leader may have deferred sending the entry to idle followers.

@@ -41,7 +41,7 @@ READ_ID_STRIDE = 2
 
 
 @dataclass(slots=True)
-class ReadGroup:
+class ReadIndexBatch:
     """Reads that share one ReadIndex request.
 
     Each retry uses a new read id. A grant for any id from ``first_read_id`` onward is valid, because every
@@ -95,7 +95,7 @@ class PendingReads:
         self.queued: list[Waiter] = []
 
         # The group awaiting a grant. At most one is in flight.
-        self.inflight_group: ReadGroup | None = None
+        self.inflight_group: ReadIndexBatch | None = None
 
         # Granted reads, waiting for their read index to be applied.
         self.granted: list[tuple[Index, list[Waiter]]] = []
@@ -156,7 +156,7 @@ class PendingReads:
         if leader is None:
             return
         if self.inflight_group is None and self.queued:
-            self.inflight_group = ReadGroup(self._next_read_id, self.queued)
+            self.inflight_group = ReadIndexBatch(self._next_read_id, self.queued)
             self.queued = []
         if self.inflight_group is not None and not self.inflight_group.is_sent:
             self._request_read_index(self.inflight_group, now_ms)
@@ -167,7 +167,7 @@ class PendingReads:
             self.queued[:0] = self.inflight_group.waiters
             self.inflight_group = None
 
-    def _request_read_index(self, group: ReadGroup, now_ms: float) -> None:
+    def _request_read_index(self, group: ReadIndexBatch, now_ms: float) -> None:
         self._resend_due_at_ms = now_ms + self._limits.resend_ms
 
         # Retries fall back to ReadIndex: a silent leader may run an older release without lease reads.

@@ -29,7 +29,7 @@ def report_fatal_state_machine_error(node_id: str, error: CustomMachineError) ->
     return failure
 
 
-class SkippedCommandMonitor:
+class SkippedCustomCommandMonitor:
     """Logs an error if a node without a custom state machine has skipped a custom command.
 
     The node keeps running, because otherwise one stray command would permanently stop a cluster that has no

@@ -11,7 +11,7 @@ from raftkv.base.logs import get_logger
 from raftkv.database import NodeDatabase
 from raftkv.errors import RaftkvError
 from raftkv.server.bootstrap.initial_members import BootstrapParticipant
-from raftkv.server.bootstrap.restoring import RestoringPhase
+from raftkv.server.bootstrap.restoring import RestoringParticipant
 
 logger = get_logger(__name__)
 
@@ -96,7 +96,7 @@ class StartupNotifier:
         match self._phase:
             case str(state):
                 return state
-            case RestoringPhase():
+            case RestoringParticipant():
                 return "restoring"
             case NodeDatabase() as database:
                 try:

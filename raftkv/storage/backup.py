@@ -16,7 +16,7 @@ from raftkv.consensus.types import SnapshotMeta
 from raftkv.errors import FatalNodeError
 from raftkv.state_machine.engine.snapshot import UnknownSnapshotVersion
 from raftkv.storage.files import ReadableFile
-from raftkv.storage.segment import EXIT_CORRUPT, FileOwner, make_newer_format_error
+from raftkv.storage.segment import EXIT_CORRUPT, OwningNode, make_newer_format_error
 from raftkv.storage.snapshot import MAGIC, CorruptSnapshotError, SnapshotReader
 
 _COMPRESSION_MAGICS = (b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh")  # gzip, zstd, xz, bzip2
@@ -50,7 +50,7 @@ class BackupSummary:
     """The metadata of a complete backup."""
 
     # The node that the backup was taken from, and its cluster.
-    source: FileOwner
+    source: OwningNode
     # The ids of the source cluster, and of the clusters that it was restored from or replaced.
     cluster_ids: tuple[str, ...]
     # The last Raft log entry that the backup covers.

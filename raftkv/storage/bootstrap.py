@@ -1,12 +1,12 @@
 """Setting up a data directory: creating the node's identity, and its log once it joins a cluster.
 
 Until the node belongs to a cluster, it has cast no votes and acknowledged no entries, so it needs no log. Its
-state is the identity file and, if it was restored from a backup, *seed data*: a snapshot in ``restored/``,
+state is the identity file and, if it starts from a backup, *restored data*: a snapshot in ``restored/``,
 which ``NodeIdentity.starting_data`` describes.
 
 - ``initialize_log`` creates the log before it writes the cluster id to the identity file. A crash between the
   two steps leaves a log next to an identity without a cluster id, and that log is recreated.
-- The new log looks as if the node had installed the seed data as a snapshot.
+- The new log looks as if the node had installed the restored data as a snapshot.
 - A restore writes the identity file last, so ``restored/`` is incomplete if that file is missing.
 
 The log consists of segment files and a *manifest*, which records where the log ends and the node's
@@ -53,7 +53,7 @@ from raftkv.storage.segment import (
     EXIT_CORRUPT,
     EXIT_UNUSABLE,
     CorruptionError,
-    FileOwner,
+    OwningNode,
     parse_segment_names,
     require_consecutive_segments,
     translate_disk_errors,
@@ -62,11 +62,11 @@ from raftkv.storage.snapshot_files import SnapshotStore
 from raftkv.storage.startup import recover_log_and_check_truncation
 from raftkv.storage.wal import SEGMENT_BYTES, Wal
 
-SEED_DIRECTORY_NAME = "restored"
+RESTORED_DIRECTORY_NAME = "restored"
 
 # A directory that contains only these names counts as empty.
 _IGNORED_NAMES = frozenset({LOCK_NAME, "lost+found"})
-# The seed data's file header needs a cluster id, but is written before the cluster exists.
+# The restored data's file header needs a cluster id, but is written before the cluster exists.
 _PLACEHOLDER_CLUSTER_ID = "0" * 16
 # The incarnation number that creating the log uses. Only a higher number shows that a member has run.
 _LOG_CREATION_INCARNATION = 1
@@ -79,10 +79,10 @@ class InitialClusterState:
     cluster_id: str
     # The peer addresses of the initial members, or of the known members if the cluster is already running.
     contacts: Mapping[NodeId, str]
-    # The (kind, data) of the first log entries after any seed data. May be empty if the cluster is already
-    # running, in which case its leader sends this node all data.
+    # The (kind, data) of the first log entries after any restored data. May be empty if the cluster is
+    # already running, in which case its leader sends this node all data.
     entries: tuple[tuple[EntryKind, bytes], ...] = ()
-    # The seed data's revision is raised to at least this value.
+    # The restored data's revision is raised to at least this value.
     min_revision: int = 0
 
 
@@ -99,7 +99,7 @@ def load_or_create_identity(files: FileSystem, directory: Path, node_id: NodeId)
     identity = read_and_verify_identity(files, directory, node_id)
     if identity is None:
         _check_no_orphaned_data(files, directory)
-        return _create_identity(files, directory, node_id, seed_data=None)
+        return _create_identity(files, directory, node_id, restored_data=None)
     if identity.node_id == node_id:
         return identity
     if identity.cluster_id:
@@ -109,14 +109,14 @@ def load_or_create_identity(files: FileSystem, directory: Path, node_id: NodeId)
             EXIT_CONFIG,
         )
     # The directory was set up under another node id, but never joined a cluster, so take it over.
-    return _create_identity(files, directory, node_id, seed_data=identity.starting_data)
+    return _create_identity(files, directory, node_id, restored_data=identity.starting_data)
 
 
 def _create_identity(
-    files: FileSystem, directory: Path, node_id: NodeId, seed_data: RestoredDataMetadata | None
+    files: FileSystem, directory: Path, node_id: NodeId, restored_data: RestoredDataMetadata | None
 ) -> NodeIdentity:
     """Durably write an identity with a new directory id and no cluster, and return it."""
-    identity = NodeIdentity(node_id, generate_hex_id(files), starting_data=seed_data)
+    identity = NodeIdentity(node_id, generate_hex_id(files), starting_data=restored_data)
     write_identity(files, directory, identity)
     return identity
 
@@ -141,9 +141,9 @@ def read_and_verify_identity(files: FileSystem, directory: Path, node_id: NodeId
 
 
 def _check_no_orphaned_data(files: FileSystem, directory: Path) -> None:
-    """Raise ``FatalNodeError`` if a directory without an identity file has seed data, a log or snapshots."""
+    """Raise ``FatalNodeError`` if a directory without an identity has restored data, a log or snapshots."""
     names = _list_directory(files, directory)
-    if SEED_DIRECTORY_NAME in names:
+    if RESTORED_DIRECTORY_NAME in names:
         raise FatalNodeError(
             f"{directory}: raftkv restore did not finish. Empty the directory and run it again",
             EXIT_CORRUPT,
@@ -170,7 +170,7 @@ def check_directory_empty(files: FileSystem, directory: Path) -> None:
         )
 
 
-def write_seed_data(
+def write_restored_data(
     files: FileSystem,
     directory: Path,
     node_id: NodeId,
@@ -180,16 +180,16 @@ def write_seed_data(
     chunks: Iterable[bytes],
     min_revision: int = 0,
 ) -> NodeIdentity:
-    """Durably write an initial member's seed data to ``directory``, and return the new identity.
+    """Durably write an initial member's restored data to ``directory``, and return the new identity.
 
     The directory must be empty and locked. ``chunks`` is a snapshot that covers the log up to ``last_entry``,
     and ``cluster_ids`` identifies its source cluster and that cluster's predecessors.
 
     Raises ``FatalNodeError`` if the disk is full or fails. Errors from ``chunks`` propagate.
     """
-    seed_directory = directory / SEED_DIRECTORY_NAME
-    with translate_disk_errors(seed_directory, "creating the directory"):
-        files.make_directory(seed_directory)
+    restored_directory = directory / RESTORED_DIRECTORY_NAME
+    with translate_disk_errors(restored_directory, "creating the directory"):
+        files.make_directory(restored_directory)
     digest = hashlib.sha256(f"{last_entry.index} {last_entry.term} {last_entry.time_ms}\n".encode())
 
     def hash_chunks() -> Iterator[bytes]:
@@ -198,12 +198,12 @@ def write_seed_data(
             yield chunk
 
     _write_snapshot(
-        SnapshotStore(files, seed_directory, FileOwner(_PLACEHOLDER_CLUSTER_ID, node_id)),
+        SnapshotStore(files, restored_directory, OwningNode(_PLACEHOLDER_CLUSTER_ID, node_id)),
         last_entry,
         hash_chunks(),
     )
-    seed_data = RestoredDataMetadata(digest.hexdigest(), last_entry, cluster_ids, min_revision)
-    return _create_identity(files, directory, node_id, seed_data)
+    restored_data = RestoredDataMetadata(digest.hexdigest(), last_entry, cluster_ids, min_revision)
+    return _create_identity(files, directory, node_id, restored_data)
 
 
 def initialize_log(
@@ -211,13 +211,13 @@ def initialize_log(
     directory: Path,
     identity: NodeIdentity,
     initial_state: InitialClusterState,
-    convert_seed_chunks: Callable[[Iterable[bytes]], Iterable[bytes]] = iter,
+    convert_restored_chunks: Callable[[Iterable[bytes]], Iterable[bytes]] = iter,
 ) -> NodeIdentity:
     """Create the log, record the cluster in the identity file, and return the new identity.
 
-    Everything is durable on return. If ``initial_state`` has entries, any seed data is copied, which may take
-    a long time. ``convert_seed_chunks`` can rewrite it on the way, e.g. to raise the revision. The default,
-    ``iter``, passes the chunks through.
+    Everything is durable on return. If ``initial_state`` has entries, any restored data is copied, which
+    may take a long time. ``convert_restored_chunks`` can rewrite it on the way, e.g. to raise the revision.
+    The default, ``iter``, passes the chunks through.
 
     Raises ``FatalNodeError`` if the disk is full or fails.
     """
@@ -237,14 +237,14 @@ def initialize_log(
         files, [*manifest_paths, *require_consecutive_segments(directory, names), *snapshots.list_paths()]
     )
 
-    # Install the seed data as a snapshot, unless the leader will send all data anyway.
+    # Install the restored data as a snapshot, unless the leader will send all data anyway.
     gets_data_from_leader = not initial_state.entries
-    seed_data = None if gets_data_from_leader else identity.starting_data
-    snapshot_meta = NO_SNAPSHOT if seed_data is None else seed_data.last
-    if seed_data is not None:
-        seed_snapshots = SnapshotStore(files, directory / SEED_DIRECTORY_NAME, owner=None)
-        with seed_snapshots.open(snapshot_meta) as reader:
-            _write_snapshot(snapshots, snapshot_meta, convert_seed_chunks(reader))
+    restored_data = None if gets_data_from_leader else identity.starting_data
+    snapshot_meta = NO_SNAPSHOT if restored_data is None else restored_data.last
+    if restored_data is not None:
+        restored_snapshots = SnapshotStore(files, directory / RESTORED_DIRECTORY_NAME, owner=None)
+        with restored_snapshots.open(snapshot_meta) as reader:
+            _write_snapshot(snapshots, snapshot_meta, convert_restored_chunks(reader))
 
     # Given an empty recovery state, this creates a new log.
     wal = Wal.open_for_append(
@@ -256,10 +256,12 @@ def initialize_log(
     finally:
         wal.close_cleanly()
 
-    # Writing the identity is the commit point. Only then can the seed data be deleted.
+    # Writing the identity is the commit point. Only then can the restored data be deleted.
     write_identity(files, directory, member_identity)
     if identity.starting_data is not None:
-        _remove_durably(files, SnapshotStore(files, directory / SEED_DIRECTORY_NAME, owner=None).list_paths())
+        _remove_durably(
+            files, SnapshotStore(files, directory / RESTORED_DIRECTORY_NAME, owner=None).list_paths()
+        )
     return member_identity
 
 
@@ -298,7 +300,7 @@ def reset_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -
     # ``read_and_verify_identity`` report corruption.
     if MANIFEST_NAME in _list_directory(files, directory):
         _remove_durably(files, [directory / MANIFEST_NAME])
-    return _create_identity(files, directory, identity.node_id, seed_data=None)
+    return _create_identity(files, directory, identity.node_id, restored_data=None)
 
 
 def _build_initial_log_write(snapshot_meta: SnapshotMeta, initial_state: InitialClusterState) -> StorageWrite:

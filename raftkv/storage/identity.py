@@ -1,7 +1,7 @@
 """The ``IDENTITY`` file, which records a data directory's node, cluster and recent incarnations.
 
-An *incarnation* is one run of the node. Each directory and each incarnation has a random id, which lets peers
-detect a new disk that reuses an old node id, or an outdated copy of the right directory
+An *incarnation* is one start of the node. Each directory and each incarnation has a random id, which lets
+peers detect a new disk that reuses an old node id, or an outdated copy of the right directory
 (``consensus/incarnations.py``).
 
 The file is written before the node first contacts a peer, when it joins a cluster, and at every startup. It
@@ -28,7 +28,7 @@ from raftkv.storage.segment import (
     EXIT_CORRUPT,
     EXIT_UNUSABLE,
     TEMPORARY_SUFFIX,
-    FileOwner,
+    OwningNode,
     make_corruption_error,
     make_disk_failure_error,
     make_newer_format_error,
@@ -41,7 +41,7 @@ _HEX_ID_PATTERN = re.compile(r"[0-9a-f]{16}")
 
 @dataclass(frozen=True, slots=True)
 class RestoredDataMetadata:
-    """Describes the snapshot (*seed data*) that ``raftkv restore`` prepared for a new cluster.
+    """Describes the snapshot (*restored data*) that ``raftkv restore`` prepared for a new cluster.
 
     The data must be identical on all initial members.
     """
@@ -80,9 +80,9 @@ class NodeIdentity:
                 raise ValueError(f"an id must be 16 hexadecimal digits, got {hex_id!r}")
 
     @property
-    def file_header_ids(self) -> FileOwner:
+    def file_header_ids(self) -> OwningNode:
         """The ids in the headers of this node's log and snapshot files. Requires a ``cluster_id``."""
-        return FileOwner(self.cluster_id, self.node_id)
+        return OwningNode(self.cluster_id, self.node_id)
 
     @property
     def incarnation(self) -> Incarnation:

@@ -39,7 +39,7 @@ from raftkv.storage.recovery import RecoveredLog, WalRecoveryState, scan_segment
 from raftkv.storage.repair import plan_repair
 from raftkv.storage.salvage import UnrepairableLogError
 from raftkv.storage.scan import SegmentScanner
-from raftkv.storage.segment import CorruptionError, FileOwner, make_newer_format_error, translate_disk_errors
+from raftkv.storage.segment import CorruptionError, OwningNode, make_newer_format_error, translate_disk_errors
 from raftkv.storage.snapshot_files import SnapshotStore
 from raftkv.storage.startup import choose_snapshot
 
@@ -160,7 +160,7 @@ def verify_data_dir(directory: Path, files: FileSystem | None = None) -> dict[st
     files = files or OsFileSystem()
     recovery = WalRecoveryState()
     # The cluster and node ids from the segment headers; None if no header is readable.
-    owner: FileOwner | None = None
+    owner: OwningNode | None = None
     chosen_snapshot: SnapshotMeta | None = None
     problem: str | None = None
     repairable_problem: str | None = None

@@ -28,7 +28,7 @@ from raftkv.storage.scan import SegmentScanner
 from raftkv.storage.segment import (
     TEMPORARY_SUFFIX,
     CorruptionError,
-    FileOwner,
+    OwningNode,
     check_owner,
     decode_file_header,
     encode_file_header,
@@ -77,7 +77,7 @@ class TruncatedLogError(CorruptionError):
     )
 
 
-def read_manifest(files: FileSystem, directory: Path, owner: FileOwner | None) -> WalManifest:
+def read_manifest(files: FileSystem, directory: Path, owner: OwningNode | None) -> WalManifest:
     """Read the manifest, and check that it has the cluster and node ids in ``owner``, unless that is None.
 
     Raises ``CorruptionError`` if the file is corrupt or missing. Raises ``FatalNodeError`` with exit code 73
@@ -99,7 +99,7 @@ def read_manifest(files: FileSystem, directory: Path, owner: FileOwner | None) -
 
 
 def try_read_manifest(
-    files: FileSystem, directory: Path, owner: FileOwner | None
+    files: FileSystem, directory: Path, owner: OwningNode | None
 ) -> tuple[WalManifest | None, str]:
     """Return ``(manifest, "")``, or ``(None, problem)`` if the manifest is corrupt or missing.
 
@@ -111,7 +111,7 @@ def try_read_manifest(
         return None, error.finding
 
 
-def write_manifest(files: FileSystem, directory: Path, owner: FileOwner, manifest: WalManifest) -> None:
+def write_manifest(files: FileSystem, directory: Path, owner: OwningNode, manifest: WalManifest) -> None:
     """Write the manifest durably. Raises ``OSError``."""
     fields = (
         manifest.incarnation,

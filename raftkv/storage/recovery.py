@@ -44,7 +44,7 @@ from raftkv.storage.record import (
 )
 from raftkv.storage.scan import SegmentScanner
 from raftkv.storage.segment import (
-    FileOwner,
+    OwningNode,
     check_owner,
     decode_segment_header,
     make_corruption_error,
@@ -348,7 +348,7 @@ class WalRecoveryState:
         self.segments[-1].preceding_position = position
 
 
-def scan_segments(files: FileSystem, directory: Path, owner: FileOwner | None) -> Iterator[SegmentScanner]:
+def scan_segments(files: FileSystem, directory: Path, owner: OwningNode | None) -> Iterator[SegmentScanner]:
     """Yield a scanner for each segment. The caller must read all its batches before requesting the next.
 
     All segments must have the cluster and node ids in ``owner`` or, if that is None, those of the first
@@ -372,7 +372,7 @@ def scan_segments(files: FileSystem, directory: Path, owner: FileOwner | None) -
         expected_batch_number = scanner.next_batch_number
 
 
-def recover_wal(files: FileSystem, directory: Path, owner: FileOwner) -> WalRecoveryState:
+def recover_wal(files: FileSystem, directory: Path, owner: OwningNode) -> WalRecoveryState:
     """Replay all segments in ``directory``, and return the recovered state.
 
     Raises ``FatalNodeError`` with exit code 65 for corruption, 73 or 74 if the disk fails, or 78 for another

@@ -54,7 +54,7 @@ from raftkv.storage.salvage import LogFragment, UnrepairableLogError, read_log_f
 from raftkv.storage.segment import (
     EXIT_UNUSABLE,
     NO_SPACE_ADVICE,
-    FileOwner,
+    OwningNode,
     parse_segment_names,
     translate_disk_errors,
 )
@@ -212,7 +212,7 @@ def _has_other_voters(
 def execute_repair(
     files: FileSystem,
     directory: Path,
-    owner: FileOwner,
+    owner: OwningNode,
     plan: RepairPlan,
     segment_bytes: int = SEGMENT_BYTES,
 ) -> None:
@@ -285,7 +285,7 @@ def _check_new_log_fits(files: FileSystem, directory: Path, needed_bytes: int) -
         )
 
 
-def finish_discarding_log_and_snapshots(files: FileSystem, directory: Path, owner: FileOwner) -> None:
+def finish_discarding_log_and_snapshots(files: FileSystem, directory: Path, owner: OwningNode) -> None:
     """Finish deleting the snapshots and segments that the node began to discard because its disk was full.
 
     Call this after a ``DiscardedLogError``, to free space for the repair.

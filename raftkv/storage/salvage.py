@@ -38,7 +38,7 @@ from raftkv.storage.record import (
 from raftkv.storage.scan import SegmentScanner
 from raftkv.storage.segment import (
     CorruptionError,
-    FileOwner,
+    OwningNode,
     check_owner,
     decode_segment_header,
     parse_segment_names,
@@ -130,7 +130,7 @@ class LogFragment:
         self.entries.append(entry)
 
 
-def read_log_fragments(files: FileSystem, directory: Path, owner: FileOwner) -> list[LogFragment]:
+def read_log_fragments(files: FileSystem, directory: Path, owner: OwningNode) -> list[LogFragment]:
     """Return the log's fragments in order. There is always at least one, though it may be empty.
 
     Raises ``UnrepairableLogError``, ``OSError``, or ``FatalNodeError`` (exit code 78) for files written by
@@ -142,7 +142,7 @@ def read_log_fragments(files: FileSystem, directory: Path, owner: FileOwner) -> 
         raise UnrepairableLogError(f"this version can't read {error}") from None
 
 
-def _salvage_all_segments(files: FileSystem, directory: Path, owner: FileOwner) -> list[LogFragment]:
+def _salvage_all_segments(files: FileSystem, directory: Path, owner: OwningNode) -> list[LogFragment]:
     """Replay the segments in order, starting a new fragment wherever records may be missing."""
     fragments = [LogFragment()]
     segments = parse_segment_names(files.list_directory(directory))

@@ -39,7 +39,7 @@ from raftkv.storage.record import (
     ALIGNMENT_BYTES,
     SECTOR_BYTES,
     BadRecordError,
-    CommitPayload,
+    CommitRecordPayload,
     RecordDefect,
     RecordType,
     UnknownFormatError,
@@ -157,7 +157,7 @@ class SegmentScanner:
         if not self.is_last or batch_number == self.header.first_batch_number:
             return False
         # This batch's COMMIT record and its decoded payload, if that record is intact.
-        batch_commit: tuple[WalRecord, CommitPayload] | None = None
+        batch_commit: tuple[WalRecord, CommitRecordPayload] | None = None
         # Rule 1: a later batch was committed.
         for record, commit in find_commit_records(self.data, error.offset, self.header.salt):
             if commit.batch_number > batch_number:

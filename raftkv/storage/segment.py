@@ -50,7 +50,7 @@ _SEGMENT_NAME_PATTERN = re.compile(r"wal-(\d{10})-(\d{20})\.log")
 
 
 @dataclass(frozen=True, slots=True)
-class FileOwner:
+class OwningNode:
     """The node and cluster that files belong to."""
 
     cluster_id: str  # 16 lower-case hexadecimal digits
@@ -65,7 +65,7 @@ class FileOwner:
 
 @dataclass(frozen=True, slots=True)
 class SegmentHeader:
-    owner: FileOwner
+    owner: OwningNode
     # Segments are numbered consecutively, from 1. A repair skips one number before its new log.
     number: int
     # The index of the next entry when the segment was created.
@@ -101,7 +101,7 @@ def decode_segment_header(data: bytes, path: Path) -> SegmentHeader:
 
 
 def encode_file_header(
-    layout: struct.Struct, magic: bytes, owner: FileOwner, specific_fields: tuple[int, ...]
+    layout: struct.Struct, magic: bytes, owner: OwningNode, specific_fields: tuple[int, ...]
 ) -> bytes:
     """Encode the header of a segment, snapshot or manifest.
 
@@ -122,7 +122,7 @@ def decode_file_header(
     data: bytes,
     path: Path,
     make_error: Callable[[Path, int, str], FatalNodeError],
-) -> tuple[FileOwner, tuple[int, ...]]:
+) -> tuple[OwningNode, tuple[int, ...]]:
     """Decode a header written by ``encode_file_header``, and return its owner and type-specific fields.
 
     Raises ``make_error(path, offset, problem)`` for corruption, or ``FatalNodeError`` (exit code 78) for an
@@ -147,7 +147,7 @@ def decode_file_header(
     try:
         if node_id_length > _MAX_NODE_ID_BYTES:
             raise ValueError(node_id_length)
-        return FileOwner(cluster_id.hex(), NodeId(node_id[:node_id_length].decode())), tuple(specific_fields)
+        return OwningNode(cluster_id.hex(), NodeId(node_id[:node_id_length].decode())), tuple(specific_fields)
     except ValueError:
         # Includes UnicodeDecodeError, for a node id that isn't valid UTF-8. Report the offset of the id's
         # one-byte length, which precedes the id at the end of the layout.
@@ -155,7 +155,7 @@ def decode_file_header(
         raise make_error(path, length_offset, "the node id is invalid") from None
 
 
-def check_owner(path: Path, actual: FileOwner, expected: FileOwner) -> None:
+def check_owner(path: Path, actual: OwningNode, expected: OwningNode) -> None:
     """Raise ``FatalNodeError`` (exit code 78) if the file belongs to another node or cluster."""
     if actual.node_id != expected.node_id:
         raise FatalNodeError(

@@ -44,7 +44,7 @@ from raftkv.storage.segment import (
     CRC_OFFSET,
     FILE_HEADER_BYTES,
     CorruptionError,
-    FileOwner,
+    OwningNode,
     check_owner,
     decode_file_header,
     encode_file_header,
@@ -87,7 +87,7 @@ _KNOWN_RECORD_TYPES = frozenset(map(int, SnapshotRecordType))
 class SnapshotEncoder:
     """A streaming encoder: call ``encode_header``, ``encode_chunk`` repeatedly, then ``encode_trailer``."""
 
-    def __init__(self, owner: FileOwner, meta: SnapshotMeta) -> None:
+    def __init__(self, owner: OwningNode, meta: SnapshotMeta) -> None:
         self._owner = owner
         self._meta = meta
         self._running_crc = 0
@@ -139,7 +139,7 @@ class SnapshotWriter:
     """
 
     def __init__(
-        self, files: FileSystem, owner: FileOwner, temp_path: Path, meta: SnapshotMeta, extra: bytes
+        self, files: FileSystem, owner: OwningNode, temp_path: Path, meta: SnapshotMeta, extra: bytes
     ) -> None:
         """Create the file at ``temp_path`` and write its header. ``finish`` gives it its final name.
 
@@ -245,7 +245,7 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
         self,
         file: ReadableFile,
         path: Path,
-        owner: FileOwner | None = None,
+        owner: OwningNode | None = None,
         *,
         verify_file_name: bool = False,
     ) -> None:

@@ -14,7 +14,7 @@ from raftkv.consensus.types import SnapshotMeta
 from raftkv.storage.datadir import DiskSpaceReserve
 from raftkv.storage.discard_marker import LogDiscardMarker
 from raftkv.storage.files import DiskUsage, FileSystem
-from raftkv.storage.segment import TEMPORARY_SUFFIX, FileOwner, parse_segment_names, translate_disk_errors
+from raftkv.storage.segment import TEMPORARY_SUFFIX, OwningNode, parse_segment_names, translate_disk_errors
 from raftkv.storage.snapshot import CorruptSnapshotError, SnapshotReader, SnapshotWriter, snapshot_file_name
 
 QUARANTINE_SUFFIX = ".damaged"
@@ -32,7 +32,7 @@ class SnapshotStore:
     covers. All methods raise ``FatalNodeError`` (exit code 73 or 74) if the disk fails.
     """
 
-    def __init__(self, files: FileSystem, directory: Path, owner: FileOwner | None) -> None:
+    def __init__(self, files: FileSystem, directory: Path, owner: OwningNode | None) -> None:
         self._files = files
         self._directory = directory
         self._owner = owner

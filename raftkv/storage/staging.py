@@ -31,7 +31,7 @@ STAGING_NAME = "restoring"
 
 _INSTALLING_NAME = "installing"
 _REPLACED_PREFIX = "replaced-by-"
-# Matches the start of the names of a node's data files. ``restored`` is ``bootstrap.SEED_DIRECTORY_NAME``.
+# Matches the start of a node's data file names. ``restored`` is ``bootstrap.RESTORED_DIRECTORY_NAME``.
 _NODE_FILE_PATTERN = re.compile(
     r"IDENTITY|MANIFEST|CLUSTER_CONFLICT|wal-\d{10}|snapshot-\d{20}|archive\.sqlite|restored$"
 )

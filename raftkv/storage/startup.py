@@ -28,7 +28,7 @@ from raftkv.storage.discard_marker import DiscardedLogError
 from raftkv.storage.files import FileSystem, is_out_of_space
 from raftkv.storage.manifest import check_log_not_truncated, try_read_manifest
 from raftkv.storage.recovery import WalRecoveryState, recover_wal
-from raftkv.storage.segment import FileOwner, make_corruption_error
+from raftkv.storage.segment import OwningNode, make_corruption_error
 from raftkv.storage.snapshot import CorruptSnapshotError
 from raftkv.storage.snapshot_files import SnapshotStore
 from raftkv.storage.wal import SEGMENT_BYTES, Wal
@@ -81,7 +81,7 @@ def open_storage(
     Raises ``FatalNodeError`` with exit code 65 for corruption, 73 or 74 if the disk fails, or 78 for another
     node's files or an unsupported format.
     """
-    owner = FileOwner(cluster_id, node_id)
+    owner = OwningNode(cluster_id, node_id)
     recovery, manifest_problem = recover_log_and_check_truncation(files, directory, owner)
     snapshots = SnapshotStore(files, directory, owner)
     choice = choose_snapshot(snapshots, recovery)
@@ -110,7 +110,7 @@ def open_storage(
 
 
 def recover_log_and_check_truncation(
-    files: FileSystem, directory: Path, owner: FileOwner
+    files: FileSystem, directory: Path, owner: OwningNode
 ) -> tuple[WalRecoveryState, str]:
     """Recover the log like ``recover_wal``, but also raise ``TruncatedLogError`` if its end is missing.
 

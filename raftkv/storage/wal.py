@@ -53,7 +53,7 @@ from raftkv.storage.identity import format_member_replacement_advice
 from raftkv.storage.manifest import MANIFEST_NAME, WalManifest, write_manifest
 from raftkv.storage.record import (
     ALIGNMENT_BYTES,
-    CommitPayload,
+    CommitRecordPayload,
     count_sparse_sectors,
     encode_boot_record,
     encode_boundary_record,
@@ -70,7 +70,7 @@ from raftkv.storage.segment import (
     EXIT_INVARIANT,
     FILE_HEADER_BYTES,
     TEMPORARY_SUFFIX,
-    FileOwner,
+    OwningNode,
     SegmentHeader,
     encode_segment_header,
     filter_temporary_segment_names,
@@ -111,7 +111,7 @@ class Wal:
         self,
         files: FileSystem,
         directory: Path,
-        owner: FileOwner,
+        owner: OwningNode,
         segment_limit_bytes: int,
         recovery: WalRecoveryState,
     ) -> None:
@@ -164,7 +164,7 @@ class Wal:
     def open_for_append(
         files: FileSystem,
         directory: Path,
-        owner: FileOwner,
+        owner: OwningNode,
         recovery: WalRecoveryState,
         segment_bytes: int,
         *,
@@ -456,7 +456,7 @@ class Wal:
         parts: list[bytes] = []
         for record in records:
             parts += (record,) if isinstance(record, bytes) else record
-        commit = CommitPayload(self._next_batch_number, len(records), sparse_sectors=0)
+        commit = CommitRecordPayload(self._next_batch_number, len(records), sparse_sectors=0)
         self._next_batch_number += 1
         batch = b"".join([*parts, encode_commit_record(self._salt, commit)])
         # Recovery takes an all-zero sector for one that a crash left unwritten. In the rare batch with

@@ -18,7 +18,7 @@ class RejectionLogThrottle:
     def __init__(self) -> None:
         self._logged_at_s: dict[Hashable, float] = {}
 
-    def should_log(self, remote: str | None, reason: Hashable) -> bool:
+    def try_take_log_slot(self, remote: str | None, reason: Hashable) -> bool:
         """Return whether to log this rejection now. If so, record it as logged."""
         now_s = asyncio.get_running_loop().time()
         key = (remote, reason)

@@ -22,7 +22,7 @@ from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.state_machine.commands.commands import BatchId, encode
 from raftkv.state_machine.commands.operations import Put
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.storage.bootstrap import write_seed_data
+from raftkv.storage.bootstrap import write_restored_data
 from raftkv.storage.disk import OsFileSystem
 from tests.support.cluster.harness import Node
 from tools.bench.common.harness import (
@@ -77,7 +77,7 @@ def write_data(nodes: Sequence[Node], machine: KvMachine, last: SnapshotMeta) ->
         )
         files = OsFileSystem()
         files.make_directory(config.data_dir)
-        write_seed_data(
+        write_restored_data(
             files, config.data_dir, config.node_id, last_entry=last, cluster_ids=(), chunks=chunks
         )
     say(f"Wrote {len(nodes)} snapshots, {sum(map(len, chunks)) / 1e6:.0f} MB each")

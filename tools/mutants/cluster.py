@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from raftkv.database import NodeDatabase
 from raftkv.server.runtime import NodeRuntime
-from raftkv.sim.node.checked_node import CheckedNode, CheckedNodeHost
+from raftkv.sim.node.checked_node import CheckedNode, CheckedNodeServerProtocol
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.sim.run import Simulation
@@ -59,7 +59,7 @@ class _UncheckedNode(CheckedNode):
     _on_envelopes = NodeRuntime._on_envelopes
     _on_fatal_error = NodeRuntime._on_fatal_error
 
-    def attach_to_server(self, server: CheckedNodeHost) -> None:
+    def attach_to_server(self, server: CheckedNodeServerProtocol) -> None:
         self.replica = self._replica
 
 

@@ -22,7 +22,7 @@ from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.manifest import WalManifest
 from raftkv.storage.repair import RepairPlan, plan_repair
 from raftkv.storage.scan import SegmentScanner
-from raftkv.storage.segment import FileOwner
+from raftkv.storage.segment import OwningNode
 from tools.mutants.cluster import ScriptedCluster, checked_scenario
 from tools.mutants.mutant import Mutant, Patch
 
@@ -348,7 +348,7 @@ def _lost_end_in_memory_only() -> Patch:
 
 
 def _with_manifest(change: Callable[[WalManifest], WalManifest]) -> Patch:
-    def write_manifest(files: FileSystem, directory: Path, owner: FileOwner, written: WalManifest) -> None:
+    def write_manifest(files: FileSystem, directory: Path, owner: OwningNode, written: WalManifest) -> None:
         manifest.write_manifest(files, directory, owner, change(written))
 
     return wal, "write_manifest", write_manifest

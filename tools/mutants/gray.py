@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv.consensus.core import RaftState
-from raftkv.consensus.health import HealthTracker
+from raftkv.consensus.health import LocalHealthTracker
 from raftkv.consensus.messages import Message
 from raftkv.consensus.progress import Progress
 from raftkv.consensus.step_down import StepDownPolicy
@@ -63,7 +63,7 @@ def _own_free_bytes(voters: object, me: object, own: LocalDiskSpace, views: obje
 
 
 ALL: dict[str, Patch] = {
-    "a hung disk isn't noticed": (HealthTracker, "is_disk_stalled", _never),
+    "a hung disk isn't noticed": (LocalHealthTracker, "is_disk_stalled", _never),
     "a leader resigns though no other can lead": (StepDownPolicy, "_has_healthy_quorum", _always),
     "heartbeats wait behind large entries": _one_connection(),
     "small entries overtake large ones": _small_ones_overtake(),

@@ -25,7 +25,7 @@ def _nothing(*_: object) -> None:
     pass
 
 
-def _pinned_to_own_revisions(pages: Sequence[reading.HistoryPage]) -> tuple[PointInTime, ...]:
+def _pinned_to_own_revisions(pages: Sequence[reading.GroupKeyStatesPage]) -> tuple[PointInTime, ...]:
     return attach_history_positions(
         [
             replace(page, history_positions=[HistoryPosition(each) for each in page.revisions])

@@ -13,10 +13,10 @@ from raftkv.consensus.types import Index, Membership
 from raftkv.server import runtime as runtime_module
 from raftkv.server.bootstrap import initial_members
 from raftkv.server.bootstrap.initial_members import ClusterBootstrap
-from raftkv.server.bootstrap.rules import InitialMember
+from raftkv.server.bootstrap.rules import InitialMemberMessage
 from raftkv.server.monitors import members as members_module
 from raftkv.server.monitors import rejection as rejection_module
-from raftkv.server.monitors.rejection import RejectionMonitor
+from raftkv.server.monitors.rejection import NodeRejectionMonitor
 from raftkv.storage.bootstrap import InitialClusterState
 from raftkv.transport import hello as hello_module
 from raftkv.transport import peers as peers_module
@@ -25,7 +25,7 @@ Patch = tuple[Any, str, Any]
 
 
 def _everybody_let_in(
-    initial_member: InitialMember,
+    initial_member: InitialMemberMessage,
     memberships: Sequence[Membership],
     cluster_id: str,
     *,
@@ -83,7 +83,7 @@ ALL: dict[str, tuple[Patch, ...]] = {
     "every initial member is let in later": ((runtime_module, "decide_admission", _everybody_let_in),),
     "starts of members are not compared": _no_contradiction(),
     "acknowledgements of members are forgotten": (
-        (RejectionMonitor, "acknowledged_index", lambda self, node: 0),
+        (NodeRejectionMonitor, "acknowledged_index", lambda self, node: 0),
     ),
     "one peer's rejection ends a node": ((rejection_module, "majority_size", lambda voters: 1),),
     "a new member inherits a removed one's progress": (_progress_kept(),),

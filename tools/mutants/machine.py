@@ -70,7 +70,9 @@ def _new_checksum(compacted: int, checksum: int) -> ChangeHistory:
 
 
 def _apply_by_own_clock(self: ObservedKvMachine, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
-    self.current_batch = time_ms, data, False
+    self.current_batch_time_ms = time_ms
+    self.current_batch_data = data
+    self.is_current_batch_new = False
     server = self._on_applied.__self__  # type: ignore[attr-defined]
     applied = yield from KvMachine.apply_in_slices(self, int(server.monotonic_ms), data)
     self._on_applied(time_ms, data, applied)

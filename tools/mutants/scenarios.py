@@ -21,7 +21,7 @@ from raftkv.state_machine.commands.cost import SHORT_COMMAND_COST, max_keys_per_
 from raftkv.state_machine.commands.operations import Put, Txn
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.state_machine.idempotency import keys as idempotency_keys
-from raftkv.storage.bootstrap import write_seed_data
+from raftkv.storage.bootstrap import write_restored_data
 from tools.mutants.cluster import PLAN, ScriptedCluster, scenario
 
 MINUTE_MS = 60_000
@@ -163,7 +163,7 @@ def _back_up(cluster: ScriptedCluster) -> Callable[[SimServer], None]:
     assert leader.node is not None
     last = leader.node.replica.node.log.snapshot_meta_at(leader.node.replica.last_applied)
     chunks = list(convert_for_new_cluster(leader.machine.export(), leader.machine.store.revision + 1_000))
-    write = partial(write_seed_data, last_entry=last, cluster_ids=(leader.node.service.cluster_id,))
+    write = partial(write_restored_data, last_entry=last, cluster_ids=(leader.node.service.cluster_id,))
 
     def restore(server: SimServer) -> None:
         disk = SimFileSystem(cluster.world.random)

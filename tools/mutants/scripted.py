@@ -15,7 +15,7 @@ from raftkv.consensus.types import Incarnation, NodeId
 from raftkv.database import consistency as consistency_module
 from raftkv.database import database as database_module
 from raftkv.server.bootstrap import initial_members
-from raftkv.server.bootstrap.rules import InitialMember, find_blocking_members
+from raftkv.server.bootstrap.rules import InitialMemberMessage, find_blocking_members
 from raftkv.server.snapshots.retention import LogRetention
 from raftkv.state_machine.commands.results import RejectionReason
 from raftkv.state_machine.engine.txn import TxnExecutor
@@ -64,7 +64,9 @@ def _oldest_evicted() -> Patch:
     return IdempotencyTable, "admit_write", look_up
 
 
-def _any_checksum(own: InitialMember, answers: Mapping[NodeId, InitialMember | str]) -> dict[NodeId, str]:
+def _any_checksum(
+    own: InitialMemberMessage, answers: Mapping[NodeId, InitialMemberMessage | str]
+) -> dict[NodeId, str]:
     same = {
         node: answer if isinstance(answer, str) else replace(answer, checksum=own.checksum)
         for node, answer in answers.items()

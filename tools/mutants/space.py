@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv.consensus.health import HealthTracker
+from raftkv.consensus.health import LocalHealthTracker
 from raftkv.consensus.types import RaftLimits
 from raftkv.server.monitors import disk_space as disk_space_module
 from raftkv.server.monitors.disk_space import DiskSpaceMonitor
@@ -263,13 +263,13 @@ def _discards_only_applied() -> Patch:
 
 
 def _reasons_stay() -> Patch:
-    original = HealthTracker.set_unhealthy_reason
+    original = LocalHealthTracker.set_unhealthy_reason
 
-    def avoid(self: HealthTracker, source: str, reason: str | None) -> None:
+    def avoid(self: LocalHealthTracker, source: str, reason: str | None) -> None:
         if reason is not None:
             original(self, source, reason)
 
-    return HealthTracker, "set_unhealthy_reason", avoid
+    return LocalHealthTracker, "set_unhealthy_reason", avoid
 
 
 ALL = (
@@ -285,7 +285,7 @@ ALL = (
     ),
     Mutant(
         "a member that is needed keeps its disk space",
-        ((DiskSpaceMonitor, "_is_needed_for_quorum", lambda self: False),),
+        ((DiskSpaceMonitor, "_poll_needed_for_quorum", lambda self: False),),
         scenario=full_member_is_needed,
     ),
     Mutant(

@@ -8,7 +8,7 @@ from raftkv.consensus import core as core_module
 from raftkv.consensus import election as election_module
 from raftkv.consensus import follower as follower_module
 from raftkv.consensus import heartbeats as heartbeats_module
-from raftkv.consensus.clock import ClusterTimestamp, LeaderClock
+from raftkv.consensus.clock import ClusterTimestamp, LeaderClusterClock
 from raftkv.consensus.core import RaftState
 
 Patch = tuple[Any, str, Any]
@@ -23,7 +23,7 @@ class _ByTimeAlone(ClusterTimestamp):
         return bool(self.time_ms > other.time_ms)
 
 
-def _all_counts(self: LeaderClock, now_ms: float) -> None:
+def _all_counts(self: LeaderClusterClock, now_ms: float) -> None:
     """All the time since this leader last served, though nobody could write meanwhile."""
     self.base_time_ms += max(0.0, now_ms - self.last_available_at_ms)
     self.last_available_at_ms = now_ms
@@ -38,7 +38,7 @@ ALL: dict[str, tuple[Patch, ...]] = {
         (module, "ClusterTimestamp", _ByTimeAlone)
         for module in (core_module, election_module, follower_module, heartbeats_module)
     ),
-    "time without a serving leader counts": ((LeaderClock, "record_availability", _all_counts),),
+    "time without a serving leader counts": ((LeaderClusterClock, "record_availability", _all_counts),),
     "a new leader goes on from the last entry": (
         (RaftState, "latest_cluster_time", property(_of_the_last_entry)),
     ),

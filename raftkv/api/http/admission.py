@@ -108,7 +108,8 @@ class AdmissionController:
         # 1. Bring the accounts up to date, if necessary.
         if accounts.auth_required:
             must_catch_up = (
-                not accounts.can_check_credentials(for_write=is_write) and credentials.needs_account_lookup()
+                not accounts.poll_can_check_credentials(for_write=is_write)
+                and credentials.needs_account_lookup()
             )
         else:
             # Just after startup, an entry that isn't applied yet may enable authentication.
@@ -153,7 +154,7 @@ class AdmissionController:
     ) -> float:
         """Fetch the account changes that could make ``credentials`` valid. Return the retry's deadline."""
         # Accounts are only recent enough for a write if this node has heard from the leader recently.
-        has_recent_leader_contact = self._accounts.can_check_credentials(for_write=True)
+        has_recent_leader_contact = self._accounts.poll_can_check_credentials(for_write=True)
         if has_recent_leader_contact:
             # Password hashing may have used up the timeout. Restart it, so that a wrong password isn't
             # reported as a timeout.

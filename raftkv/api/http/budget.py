@@ -2,8 +2,8 @@
 
 Memory is counted in two ways:
 
-- Memory in use is charged to the ``ByteBudget``: incoming request bodies, unread responses and watch events.
-  Small requests and responses aren't charged, because their number is limited.
+- Memory in use is charged to the ``RequestMemoryBudget``: incoming request bodies, unread responses and watch
+  events. Small requests and responses aren't charged, because their number is limited.
 - A large read reserves memory from a ``MemoryPool`` in advance (see ``memory_reservation.py``).
 
 The two pools add up to three quarters of the budget, so that unread large responses leave memory for other
@@ -22,7 +22,7 @@ from raftkv.errors import Overloaded
 from raftkv.state_machine.store.fair_share import FairShareQuota
 
 
-class ByteBudget:
+class RequestMemoryBudget:
     """Tracks and limits the memory used by one node's requests.
 
     The limit is soft: requests in progress may exceed it. New memory-intensive requests are then rejected.

@@ -17,7 +17,7 @@ from email.utils import formatdate
 from heapq import nsmallest
 from typing import Any, NamedTuple, Protocol
 
-from raftkv.api.http.budget import ByteBudget
+from raftkv.api.http.budget import RequestMemoryBudget
 from raftkv.api.http.client_certificates import has_certificate
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.response import Headers, error_response
@@ -36,7 +36,8 @@ _MIN_IDLE_S = 0.5
 # handshake immediately, unless the client has leaked the connection.
 _MIN_IDLE_IF_UNUSED_S = 0.02
 
-# The stall timeout while memory for clients (``ByteBudget``) is exhausted, or large reads wait for it.
+# The stall timeout while memory for clients (``RequestMemoryBudget``) is exhausted, or large reads wait
+# for it.
 LOW_MEMORY_STALL_TIMEOUT_S = 2.0
 
 # The transport's low-water mark: writing resumes when fewer bytes are buffered.
@@ -117,7 +118,7 @@ class ConnectionRegistry:
         self.common_headers: Headers = {CLUSTER_HEADER: cluster_id, "Server": "raftkv"}
         self.keep_alive_s = limits.keep_alive_s
         self.accepts_websockets = limits.websocket
-        self.budget = ByteBudget(limits.max_buffer_bytes)
+        self.budget = RequestMemoryBudget(limits.max_buffer_bytes)
 
         # Maintained by ``OverloadRejectionProtocol``.
         self.lingering_rejection_count = 0

@@ -62,7 +62,7 @@ class StreamEvent:
         return self._encoded_sse
 
 
-class EventCache(Generic[T]):
+class StreamEventCache(Generic[T]):
     """A FIFO cache of a node's most recent events, bounded by count and total size."""
 
     def __init__(self) -> None:

@@ -14,7 +14,7 @@ from aiohttp import HttpVersion11, web
 from multidict import MultiMapping
 
 from raftkv.api.http.audit import AuditRecord
-from raftkv.api.http.budget import ByteBudget
+from raftkv.api.http.budget import RequestMemoryBudget
 from raftkv.api.http.connection import HttpConnection
 from raftkv.api.http.memory_reservation import RequestMemoryTracker
 from raftkv.api.http.response import AnyResponse, Headers
@@ -54,7 +54,7 @@ class HttpExchange:
         self,
         aiohttp_request: web.BaseRequest,
         connection: HttpConnection,
-        memory_budget: ByteBudget,
+        memory_budget: RequestMemoryBudget,
         audit_record: AuditRecord,
     ) -> None:
         # For a WebSocket message, ``aiohttp_request`` is the handshake. So use it to identify the client, but

@@ -26,7 +26,7 @@ from __future__ import annotations
 import asyncio
 from math import inf
 
-from raftkv.api.http.budget import ByteBudget
+from raftkv.api.http.budget import RequestMemoryBudget
 from raftkv.base.text import format_size
 from raftkv.errors import Overloaded
 from raftkv.state_machine.store.fair_share import NO_USER
@@ -67,7 +67,7 @@ class RequestMemoryTracker:
     # The user whose share of the budget ``_user_charged_bytes`` counts towards.
     _charged_user = NO_USER
 
-    def __init__(self, budget: ByteBudget, *, is_forwarded: bool = False) -> None:
+    def __init__(self, budget: RequestMemoryBudget, *, is_forwarded: bool = False) -> None:
         """Select the pool to reserve from. ``is_forwarded`` marks a request from another group."""
         self.budget = budget
         self._pool = budget.forwarded_pool if is_forwarded else budget.client_pool

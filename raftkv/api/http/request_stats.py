@@ -7,8 +7,9 @@ and a sample's *weight* is the number of requests that it represents.
 For example, after 450 requests in a 5-second bucket, the mean gap is 1 + 450 // 50 = 10, so the next gap is
 drawn from 1 to 19. If it is 7, six requests are skipped, and the seventh is counted with weight 7.
 
-Requests are counted by user, client address and key prefix. To bound memory, these *names* are truncated, and
-only the most frequent ones are retained. They are sensitive, so only administrators may see the statistics.
+Requests are counted by user, client address and key prefix. To bound memory, only the most frequent of these
+*names* are retained, and keys and addresses are truncated. The names are sensitive, so only
+administrators may see the statistics.
 """
 
 from __future__ import annotations

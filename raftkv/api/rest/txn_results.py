@@ -82,7 +82,7 @@ class IncrementOpResult(ApiDocument):
     version: PositiveInt
 
 
-class TxnOpResult(ApiDocument):
+class NestedTxnResult(ApiDocument):
     """Whether the comparisons held, and the results of the operations that ran."""
 
     succeeded: bool
@@ -107,24 +107,24 @@ class OperationResponse(ApiDocument):
     delete: DeleteOpResult | UnsetType = UNSET
     increment: IncrementOpResult | UnsetType = UNSET
     claim: GetOpResult | UnsetType = UNSET
-    txn: TxnOpResult | UnsetType = UNSET
+    txn: NestedTxnResult | UnsetType = UNSET
     error: OperationError | UnsetType = UNSET
 
 
 def serialize_txn_result(
     txn_request: TxnRequest, result: TxnResult, revision: int | None = None
-) -> TxnOpResult:
+) -> NestedTxnResult:
     """Serialize the results of the branch that ran.
 
     For a nested transaction, ``revision`` is the revision of the enclosing transaction.
     """
     if result.results is None:
-        return TxnOpResult(result.succeeded, None)
+        return NestedTxnResult(result.succeeded, None)
     operations = txn_request.then if result.succeeded else txn_request.otherwise
     # Report the transaction's revision for every put. A put's own revision is only provisional: if the
     # transaction ends up changing nothing, the next write gets that revision.
     txn_revision = result.revision if revision is None else revision
-    return TxnOpResult(
+    return NestedTxnResult(
         result.succeeded, serialize_operation_results(operations, result.results, txn_revision)
     )
 

@@ -20,7 +20,7 @@ from raftkv.backup.continuous.bucket import BackupBucket, UnreadableObjectError
 from raftkv.backup.continuous.catalog import BackupChain, group_into_chains, is_backup_object
 from raftkv.backup.continuous.copier import ClusterCopier
 from raftkv.backup.continuous.metrics import BackupMetrics
-from raftkv.backup.continuous.retention import RetentionManager
+from raftkv.backup.continuous.retention import RetentionPeriodTracker
 
 MAINTENANCE_INTERVAL_S = 5.0
 """How often to call ``refresh_listing_if_due``, ``prune_and_merge`` and ``scrub_objects``."""
@@ -58,7 +58,7 @@ class BackupMaintenance:
         get_copiers: Callable[[], Mapping[str, ClusterCopier | None]],
         metrics: BackupMetrics,
         *,
-        retention: RetentionManager,
+        retention: RetentionPeriodTracker,
         warn: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:

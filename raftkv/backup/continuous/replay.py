@@ -44,6 +44,8 @@ _MAX_REPLAY_ATTEMPTS = 50
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
+_IGNORE_TABLE_EPOCH = 0
+
 
 def format_timestamp(unix_ms: int) -> str:
     """Format a Unix time as an RFC 3339 timestamp, which ``--to`` accepts."""
@@ -201,8 +203,8 @@ class _BackupReplayer:
         # are missing. Only the shard table distinguishes these cases.
         start_ms = windows[0].since_ms
         end_ms = windows[-1].until_ms
-        ids_at_start = self._find_cluster_ids_at(start_ms)
-        ids_at_end = self._find_cluster_ids_at(target_ms=None)
+        ids_at_start = self._replay_to_find_cluster_ids(start_ms)
+        ids_at_end = self._replay_to_find_cluster_ids(target_ms=None)
         for cluster_id in self._chains.keys() | ids_at_start | ids_at_end:
             chain = self._get_chain(cluster_id)
             allowed_windows = chain.list_restore_windows()
@@ -217,7 +219,7 @@ class _BackupReplayer:
             windows = _intersect_windows(windows, allowed_windows)
         return windows
 
-    def _find_cluster_ids_at(self, target_ms: int | None) -> set[str]:
+    def _replay_to_find_cluster_ids(self, target_ms: int | None) -> set[str]:
         """Return the store's cluster ids at ``target_ms``, or all known ids if that time isn't restorable."""
         try:
             table = self._replay_cluster(self._home_cluster_id, "the cluster", target_ms).shard_table
@@ -518,8 +520,7 @@ def _plan_rewinds_for_missing_shards(clusters: Sequence[_ReplayedCluster]) -> di
     max_index_by_id: dict[str, int] = {}
     for shard in range(SHARDS):
         states = [cluster.local_shards[shard] for cluster in clusters]
-        # Epoch 0 leaves the shard table out of the decision.
-        is_missing = find_part_for_shard(states, table_epoch=0) is None
+        is_missing = find_part_for_shard(states, table_epoch=_IGNORE_TABLE_EPOCH) is None
         if is_missing:
             cluster_to_rewind = _find_cluster_with_newest_shard_state(clusters, shard)
             cluster_id = cluster_to_rewind.chain.cluster_id

@@ -34,7 +34,7 @@ class _RetentionSetting(NamedTuple):
         return f"retention-{self.generation}-{self.duration_ms}.raftkv"
 
 
-class RetentionManager:
+class RetentionPeriodTracker:
     """Chooses, stores and tracks a bucket's retention period.
 
     The callbacks ``inform`` and ``warn`` show status messages and warnings to the operator. Only

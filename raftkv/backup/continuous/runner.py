@@ -26,7 +26,7 @@ from raftkv.backup.continuous.catalog import BackupChain, group_into_chains
 from raftkv.backup.continuous.copier import BackupDivergedError, ClusterCopier
 from raftkv.backup.continuous.maintenance import MAINTENANCE_INTERVAL_S, BackupMaintenance
 from raftkv.backup.continuous.metrics import BackupMetrics
-from raftkv.backup.continuous.retention import RetentionManager
+from raftkv.backup.continuous.retention import RetentionPeriodTracker
 from raftkv.backup.continuous.warning_throttle import WarningThrottle
 from raftkv.backup.errors import BackupError, DestinationFull, DestinationUnavailable, translate_node_errors
 from raftkv.backup.group_reader import GroupReader
@@ -157,7 +157,7 @@ class ContinuousBackup:
             client: A client of the store to back up.
             bucket: The destination.
             snapshot_interval_s: The interval between snapshots.
-            retain_s: How long restore points are retained. If None, ``RetentionManager`` chooses.
+            retain_s: How long restore points are retained. If None, ``RetentionPeriodTracker`` chooses.
             inform: Called from several threads with status messages, such as when a group has caught up.
             warn: Called from several threads with a message after a failure.
         """
@@ -169,7 +169,7 @@ class ContinuousBackup:
         self._bucket = bucket
         self._snapshot_interval_s = snapshot_interval_s
         self._retain_s = retain_s
-        self._retention = RetentionManager(
+        self._retention = RetentionPeriodTracker(
             bucket, inform, lambda text: self._warning_throttle.warn(_GENERAL_TOPIC, text)
         )
         self._maintenance = BackupMaintenance(

@@ -27,10 +27,10 @@ def translate_backup_errors() -> Iterator[None]:
 
 
 @contextmanager
-def show_progress_bars(output: str) -> Iterator[Progress]:
+def show_progress_bars(output: str | None = None, *, hidden: bool = False) -> Iterator[Progress]:
     """Yield a progress callback that draws a separate bar for each step of an operation.
 
-    A step is identified by its unit and total. ``output`` is the ``--output`` format: "json" hides the bars.
+    A step is identified by its unit and total. ``output`` and ``hidden`` are as in ``show_progress_bar``.
     """
     # Holds the current step's bar, if there is one. Closing the stack removes the bar.
     bar_stack = ExitStack()
@@ -43,7 +43,7 @@ def show_progress_bars(output: str) -> Iterator[Progress]:
         if done == total or (unit, total) != current_step:
             bar_stack.close()
             advance = None
-        if done == total:
+        if hidden or done == total:
             return
         if advance is None:
             # Small totals normally get no bar, but even a few chunks take long to download.

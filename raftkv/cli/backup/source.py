@@ -33,7 +33,7 @@ source_options = combine_options(
     ),
     click.option(
         "--to",
-        "moment",
+        "restore_time",
         callback=_parse_restore_time,
         metavar="MOMENT",
         help=f"Point in time to read from a continuous backup: {TIME_FORMATS_HELP}. Default: its end.",
@@ -41,11 +41,11 @@ source_options = combine_options(
 )
 
 
-def check_restore_time_supported(source: str, moment: datetime | None) -> None:
+def check_restore_time_supported(source: str, restore_time: datetime | None) -> None:
     """Raise a usage error if ``--to`` is given but ``source`` is neither a URL nor a directory."""
     from raftkv.backup.source import may_be_continuous_backup  # noqa: PLC0415 - slow to import
 
-    if moment is not None and not may_be_continuous_backup(source):
+    if restore_time is not None and not may_be_continuous_backup(source):
         raise click.UsageError(
             f"--to needs a continuous backup, but {source} is a file, with a single moment"
         )

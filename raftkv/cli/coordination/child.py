@@ -68,7 +68,7 @@ _PASS_THROUGH_SIGNALS = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.S
 _TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH)
 
 
-class WatchdogHandle:
+class WatchdogProcessHandle:
     """A handle to the watchdog process, which stops a process group on lease expiry or if this process dies.
 
     The watchdog sends SIGTERM ``sigterm_lead_s`` before the lease deadline, and SIGKILL ``sigkill_lead_s``
@@ -197,7 +197,7 @@ class ProcessGroup:
     """A handle to poll and signal a command's process group. ``SupervisedCommand`` decides when to signal."""
 
     def __init__(
-        self, group_leader: subprocess.Popen[bytes], watchdog: WatchdogHandle, lease_deadline_s: float
+        self, group_leader: subprocess.Popen[bytes], watchdog: WatchdogProcessHandle, lease_deadline_s: float
     ) -> None:
         self._group_leader = group_leader
         self._watchdog = watchdog
@@ -500,11 +500,11 @@ def spawn_process_group(
     if lease is None:
         # Without a lease, the watchdog acts only if this process dies. It then waits ``grace_s`` between
         # SIGTERM and SIGKILL.
-        group_watchdog = WatchdogHandle(sigterm_lead_s=grace_s, sigkill_lead_s=0)
+        group_watchdog = WatchdogProcessHandle(sigterm_lead_s=grace_s, sigkill_lead_s=0)
         lease_deadline_s = inf
     else:
         ttl_s, lease_deadline_s = lease
-        group_watchdog = WatchdogHandle(
+        group_watchdog = WatchdogProcessHandle(
             sigterm_lead_s=ttl_s * SIGTERM_TTL_FRACTION, sigkill_lead_s=ttl_s * SIGKILL_TTL_FRACTION
         )
     try:

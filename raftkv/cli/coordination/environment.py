@@ -17,7 +17,7 @@ from raftkv.base.text import format_size_over_limit
 from raftkv.cli.client_log import print_to_stderr, show_client_warnings
 from raftkv.cli.coordination.supervision import SupervisionLimits, init_supervisor, supervision_options
 from raftkv.cli.data.changes import is_sync_message
-from raftkv.cli.options import SubprocessCommand, parse_duration_or_infinity, pass_read_client
+from raftkv.cli.options import ProgramRunningCommand, parse_duration_or_infinity, pass_read_client
 from raftkv.cli.output import CliError
 from raftkv.cli.prefixes import warn_about_wildcard
 from raftkv.client.encoding import to_directory_prefix
@@ -33,7 +33,7 @@ _POINTER_BYTES = 8
 _MAX_DELAY_FACTOR = 10
 
 
-@click.command("exec", cls=SubprocessCommand)
+@click.command("exec", cls=ProgramRunningCommand)
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option(
     "--prefix",
@@ -81,7 +81,7 @@ def exec_command(
 
     with ExitStack() as stack:
         watched_prefixes = [
-            _WatchedPrefix(directory_prefix, stack.enter_context(client.view(directory_prefix)))
+            _WatchedPrefixCopy(directory_prefix, stack.enter_context(client.view(directory_prefix)))
             for directory_prefix in map(to_directory_prefix, prefixes)
         ]
         stack.enter_context(show_client_warnings())
@@ -105,7 +105,7 @@ def exec_command(
                 sys.exit(exit_code)
 
 
-class _WatchedPrefix:
+class _WatchedPrefixCopy:
     """A copy of the keys under one prefix. ``refresh`` updates it from ``view``, a live local cache."""
 
     def __init__(self, prefix: str, view: View) -> None:
@@ -128,7 +128,7 @@ class _DebouncedEnvironment:
     The constructor raises ``CliError`` if the keys can't be converted to variables.
     """
 
-    def __init__(self, prefixes: Sequence[_WatchedPrefix], settle_s: float) -> None:
+    def __init__(self, prefixes: Sequence[_WatchedPrefixCopy], settle_s: float) -> None:
         self._prefixes = prefixes
         self._settle_s = settle_s
 

@@ -9,13 +9,13 @@ import click
 from raftkv import Client
 from raftkv.cli.coordination.lock_runner import LockTarget, lock_options, run_under_lock, show_holder_or_fail
 from raftkv.cli.coordination.supervision import SupervisionLimits
-from raftkv.cli.options import SubprocessCommand, parse_resource_name, pass_write_client
+from raftkv.cli.options import ProgramRunningCommand, parse_resource_name, pass_write_client
 from raftkv.cli.output import translate_client_errors
 from raftkv.client.recipes.locks import describe_current_process
 from raftkv.state_machine.store.locks import MAX_SEMAPHORE_SIZE
 
 
-@click.command(cls=SubprocessCommand)
+@click.command(cls=ProgramRunningCommand)
 @click.argument("name", callback=parse_resource_name)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option("--show", is_flag=True, help="Show the holder, and how many are waiting.")

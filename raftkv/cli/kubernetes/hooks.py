@@ -13,7 +13,7 @@ from raftkv.backup.errors import BackupError
 from raftkv.base.restore_fingerprint import compute_restore_fingerprint
 from raftkv.base.timestamps import parse_time_or_age
 from raftkv.cli.kubernetes.api import InClusterKubernetesClient
-from raftkv.cli.kubernetes.release import HelmReleasePreparer, ReleaseChange
+from raftkv.cli.kubernetes.release import HelmReleaseChange, HelmReleasePreparer
 from raftkv.cli.options import combine_options, connect, parse_endpoints
 from raftkv.cli.output import CliError, translate_client_errors
 
@@ -74,7 +74,7 @@ def prepare(
         preparer = HelmReleasePreparer(
             release, InClusterKubernetesClient(), partial(connect, endpoints, _TIMEOUT_S)
         )
-        change = ReleaseChange(
+        change = HelmReleaseChange(
             replicas, may_scale=scale, restore_digest=restore, is_rollback=rollback, certificate_hosts=hosts
         )
         preparer.prepare_change(change)

@@ -41,7 +41,7 @@ _EXTERNAL_ORDINAL = -1
 
 
 @dataclass(frozen=True, slots=True)
-class ReleaseChange:
+class HelmReleaseChange:
     """The change that Helm is about to apply to a release."""
 
     replicas: int
@@ -64,7 +64,7 @@ class HelmReleasePreparer:
         self._kubernetes = kubernetes
         self._connect = connect
 
-    def prepare_change(self, change: ReleaseChange) -> None:
+    def prepare_change(self, change: HelmReleaseChange) -> None:
         """Check that ``change`` is safe, and prepare the release for it.
 
         Raises ``CliError`` if Helm must not proceed, or ``RaftkvError`` if removing a member fails.
@@ -104,7 +104,7 @@ class HelmReleasePreparer:
             f"'helm rollback {self._name}', without a revision. Then use helm upgrade instead"
         )
 
-    def _prepare_installation(self, change: ReleaseChange) -> None:
+    def _prepare_installation(self, change: HelmReleaseChange) -> None:
         # An earlier installation may have left volumes behind, and each of their members needs a pod.
         claims_by_ordinal = self._fetch_resources_by_ordinal("persistentvolumeclaims")
         min_replicas = max(claims_by_ordinal) + 1 if claims_by_ordinal else 0
@@ -128,7 +128,7 @@ class HelmReleasePreparer:
         if self._kubernetes.request("POST", "secrets", {"metadata": {"name": name}, "stringData": files}):
             click.echo(f"Created the Secret {name}")
 
-    def _prepare_upgrade(self, change: ReleaseChange, current_replicas: int) -> None:
+    def _prepare_upgrade(self, change: HelmReleaseChange, current_replicas: int) -> None:
         """Check that the remaining members are healthy, then remove surplus members and their volumes.
 
         For example, to scale the release "kv" from 5 replicas to 3, kv-0 to kv-2 must be healthy, and kv-3

@@ -17,10 +17,10 @@ class AsyncSnapshotDownload:
     """A streaming snapshot download. Read it to the end, then close it.
 
     Attributes:
-        endpoint: The sending node.
+        endpoint: The node that sends the snapshot.
         cluster_id: That node's cluster id.
         group: In a sharded store, the only group that the snapshot contains. Otherwise None.
-        keys: The number of keys that the node has announced, or None.
+        keys: The number of keys in the snapshot, or None if the node didn't announce it.
     """
 
     def __init__(self, download: StreamingDownload) -> None:

@@ -18,7 +18,7 @@ from functools import partial
 from types import TracebackType
 from typing import Protocol, TypeVar
 
-from raftkv.base.cluster_id import ClusterIdTracker
+from raftkv.base.cluster_id import ClusterIdPin
 from raftkv.base.durations import Duration, to_seconds, to_timeout_s
 from raftkv.client.encoding import Key
 from raftkv.client.errors import Unreachable
@@ -26,10 +26,10 @@ from raftkv.client.logs import logger
 from raftkv.client.results import DeleteResult, LeaseInfo
 from raftkv.client.retry_state import RetryState, is_transient
 from raftkv.client.runtime.background import BackgroundService
-from raftkv.client.runtime.interface import Notifier, Runtime, StepSchedule, expire_now
+from raftkv.client.runtime.interface import NextStepTiming, Notifier, Runtime, expire_now
 from raftkv.client.runtime.suspends import (
     SUSPEND_CHECK_INTERVAL_S,
-    Instant,
+    SuspendAwareTimestamp,
     suspend_aware_sleep,
     suspend_aware_timeout,
 )
@@ -48,7 +48,7 @@ class LeaseClientProtocol(Protocol):
     """The part of ``AsyncClient`` that ``AsyncKeptLease`` uses, including some of its private members."""
 
     @property
-    def _cluster_tracker(self) -> ClusterIdTracker:
+    def _cluster_tracker(self) -> ClusterIdPin:
         """The tracker of the cluster id, which changes after a restore or a recovery."""
 
     async def grant(
@@ -103,7 +103,7 @@ class AsyncKeptLease(BackgroundService):
         self._lease_id: int | None = None
         self._granting_cluster_id: str | None = None
         # The grant counts as the first renewal.
-        self._confirmed_renewal_sent_at: Instant | None = None
+        self._confirmed_renewal_sent_at: SuspendAwareTimestamp | None = None
         # Whether the lease was stopped, or its loss was noticed. The clock can make ``lost`` true earlier.
         self._has_ended = False
         self._end_notifier = Notifier(self._runtime)
@@ -221,14 +221,16 @@ class AsyncKeptLease(BackgroundService):
         # A slow grant uses up much of the TTL, so renew immediately. This happens if one node hung and
         # another granted the lease later.
         if sent_at.age_s > self.ttl_s / 2:
-            renewal_sent_at = Instant()
+            renewal_sent_at = SuspendAwareTimestamp()
             with suppress(RaftkvError):
                 await self._client.keep_alive(self._lease_id, timeout=timeout or self.ttl_s)
                 sent_at = renewal_sent_at
         self._confirmed_renewal_sent_at = sent_at
         self._start_renewals(self._lease_id)
 
-    async def _grant_and_identify_cluster(self, timeout: Duration | None) -> tuple[int, Instant, str]:
+    async def _grant_and_identify_cluster(
+        self, timeout: Duration | None
+    ) -> tuple[int, SuspendAwareTimestamp, str]:
         """Request a new lease. Return its id, when the request was sent, and the granting cluster's id."""
         cluster_tracker = self._client._cluster_tracker
         while True:
@@ -241,9 +243,9 @@ class AsyncKeptLease(BackgroundService):
                 return lease_id, sent_at, cluster_id_before_grant
             # The client switched clusters during the request, so either may have granted the lease. Retry.
 
-    async def _grant(self, timeout: Duration | None) -> tuple[int, Instant]:
+    async def _grant(self, timeout: Duration | None) -> tuple[int, SuspendAwareTimestamp]:
         """Request a new lease, and return its id and the time at which the request was sent."""
-        sent_at = Instant()
+        sent_at = SuspendAwareTimestamp()
         lease_info = await self._client.grant(self.ttl_s, key=self._routing_key, timeout=timeout)
         self.ttl_s = lease_info.ttl_s
         return lease_info.lease, sent_at
@@ -316,7 +318,7 @@ class AsyncKeptLease(BackgroundService):
         task.add_done_callback(clean_up)
         mark_lost_if_switched()
 
-    def _next_renewal_delay(self, delay_s: float | None = None) -> StepSchedule:
+    def _next_renewal_delay(self, delay_s: float | None = None) -> NextStepTiming:
         """Return the delay before the next renewal: ``delay_s`` if given, otherwise the regular interval.
 
         The delay never extends past ``valid_until``.
@@ -334,18 +336,18 @@ class AsyncKeptLease(BackgroundService):
         # for another Raft group. Each group and range of TTLs therefore gets its own pool.
         group = self._client._get_lease_group(self.id)
         ttl_bucket = int(self.ttl_s).bit_length()  # 4-7 s, 8-15 s, and so on
-        return StepSchedule(
+        return NextStepTiming(
             delay_s=max(0.0, min(delay_s, remaining_s)), max_delay_s=remaining_s, pool_key=(group, ttl_bucket)
         )
 
-    async def _attempt_renewal(self, lease_id: int, retry_state: RetryState) -> StepSchedule | None:
+    async def _attempt_renewal(self, lease_id: int, retry_state: RetryState) -> NextStepTiming | None:
         """Attempt a renewal, and return the delay before the next one, or None if the lease is lost."""
         loss_reason: str | None
         loss_reason = _CLUSTER_SWITCH_REASON if self._has_switched_cluster else self._get_abandon_reason()
         if loss_reason:
             self._mark_lost(loss_reason)
             return None
-        sent_at = Instant()
+        sent_at = SuspendAwareTimestamp()
 
         # Capture both before sending. A lock or service registration that is added while the renewal is in
         # flight may be missing from the response, and must not be mistaken for a removed one.
@@ -387,7 +389,7 @@ class AsyncKeptLease(BackgroundService):
             return "its entry was removed by a forced release or resignation"
         return None
 
-    def _handle_renewal_error(self, error: RaftkvError, retry_state: RetryState) -> StepSchedule:
+    def _handle_renewal_error(self, error: RaftkvError, retry_state: RetryState) -> NextStepTiming:
         """Record the error unless it is transient, and return the delay before the retry."""
         if is_transient(error):
             self._last_non_transient_error = None

@@ -16,7 +16,7 @@ from typing import Any, Self, TypeVar, Unpack
 from raftkv.base.durations import Duration, to_timeout_s
 from raftkv.client.encoding import decode_bytes_field, decode_key, encode_key
 from raftkv.client.http.executor import RequestExecutor
-from raftkv.client.http.streams import EventGroup, ServerSentEvent, StreamOptions, stream_events
+from raftkv.client.http.streams import ServerSentEvent, StreamEventBatch, StreamOptions, stream_events
 from raftkv.client.requests import QueryParams, build_query
 from raftkv.client.results import Event, parse_item
 from raftkv.client.runtime.interface import Task, wait_for_task
@@ -107,7 +107,7 @@ class AsyncWatch:
         self._prefetched_batch = await anext(self._batches_from_stream)
 
     async def _receive_batches(
-        self, raw_batches: AsyncGenerator[EventGroup]
+        self, raw_batches: AsyncGenerator[StreamEventBatch]
     ) -> AsyncGenerator[tuple[Event, ...]]:
         """Parse and yield each raw batch, after advancing ``revision`` past all earlier batches."""
         async with aclosing(raw_batches):

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from raftkv.base.cluster_id import ClusterIdTracker
+from raftkv.base.cluster_id import ClusterIdPin
 from raftkv.base.durations import Duration
 from raftkv.client.errors import UNKNOWN_OUTCOME_MESSAGE, Unreachable
 from raftkv.client.forks import reset_if_forked
@@ -105,7 +105,7 @@ class RequestExecutor:
         await self.sender.close()
 
     @property
-    def cluster_id_tracker(self) -> ClusterIdTracker:
+    def cluster_id_tracker(self) -> ClusterIdPin:
         return self.sender.cluster_id_tracker
 
     @property
@@ -128,7 +128,7 @@ class RequestExecutor:
         """
         reset_if_forked()
         timeout_s = self.timeout_s if timeout is None else parse_positive_timeout_s(timeout)
-        limiter = self._admission_limiters.get_limiter(request)
+        limiter = self._admission_limiters.get_or_create_limiter(request)
         # Identifies this call to the limiter.
         ticket = object()
         try:

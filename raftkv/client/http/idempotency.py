@@ -124,7 +124,7 @@ class IdempotencyKeyGenerator:
             self._pending_numbers[number] = None
             oldest_pending = next(iter(self._pending_numbers))
             key = format_sequenced_key(client_id, number, oldest_pending)
-            return _KeyReservation(key, self, client_id, number)
+            return _IdempotencyKeyReservation(key, self, client_id, number)
 
     def _switch_to_new_client_id(self) -> None:
         """Restart the numbering under a new id. Pending writes keep their keys, and are no longer tracked."""
@@ -144,7 +144,7 @@ class IdempotencyKeyGenerator:
                     self._last_used_at_s = _INFINITELY_LONG_AGO
 
 
-class _KeyReservation:
+class _IdempotencyKeyReservation:
     """A context manager that releases a key on exit. ``@contextmanager`` would slow down every write."""
 
     __slots__ = ("_client_id", "_generator", "_key", "_number")

@@ -156,7 +156,7 @@ class LongPollPermit(Permit):
             await self.wait(min(remaining_s, interval_s))
 
 
-class ConcurrencyLimits:
+class ClientSemaphores:
     """The semaphores of one client. The caller must enter each new permit in a ``with`` statement."""
 
     def __init__(self, runtime: Runtime, get_group_name: Callable[[Request], str]) -> None:
@@ -171,19 +171,19 @@ class ConcurrencyLimits:
     def new_request_permit(self, request: Request, endpoint: str) -> Permit:
         kind = classify_request(request)
         semaphore_key = (endpoint, self._get_group_name(request), kind)
-        return Permit(self._get_semaphore(semaphore_key, MAX_REQUESTS_PER_ENDPOINT[kind]))
+        return Permit(self._get_or_create_semaphore(semaphore_key, MAX_REQUESTS_PER_ENDPOINT[kind]))
 
     def new_hedge_permit(self, request: Request) -> Permit:
         # Calls that are meant to wait, as for a lock, get a separate limit, because they may hold threads for
         # hours during an outage.
         is_waiting_call = request.wait_s > 0
         semaphore_key = ("hedges", self._get_group_name(request), classify_request(request), is_waiting_call)
-        return Permit(self._get_semaphore(semaphore_key, MAX_HEDGED_CALLS))
+        return Permit(self._get_or_create_semaphore(semaphore_key, MAX_HEDGED_CALLS))
 
     def new_poll_permit(self) -> LongPollPermit:
-        return LongPollPermit(self._get_semaphore("polls", MAX_LONG_POLLS))
+        return LongPollPermit(self._get_or_create_semaphore("polls", MAX_LONG_POLLS))
 
-    def _get_semaphore(self, key: Hashable, size: int) -> FifoSemaphoreState:
+    def _get_or_create_semaphore(self, key: Hashable, size: int) -> FifoSemaphoreState:
         semaphore = self._semaphores.get(key)
         if semaphore is None:
             # Another thread may be creating the same semaphore.

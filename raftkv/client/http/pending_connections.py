@@ -47,7 +47,7 @@ class ConnectionAttemptPool(Generic[T]):
         self._abandoned_attempts: deque[Task[T]] = deque()
         self._is_closed = False
 
-    async def get_connection(self, connect: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def establish_connection(self, connect: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Return a connection from an abandoned or new attempt. Errors from ``connect`` propagate."""
         with Permit(self._semaphore) as permit:
             await permit.wait()

@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator
 from contextlib import closing, suppress
 from functools import partial
 
-from raftkv.base.cluster_id import CLUSTER_HEADER, FORWARDED_HEADER, MEMBERS_HEADER, ClusterIdTracker
+from raftkv.base.cluster_id import CLUSTER_HEADER, FORWARDED_HEADER, MEMBERS_HEADER, ClusterIdPin
 from raftkv.base.packed_headers import PACKED_PREFERENCE, PREFER_HEADER, unpack_headers
 from raftkv.client.errors import (
     UNKNOWN_OUTCOME_MESSAGE,
@@ -24,7 +24,7 @@ from raftkv.client.http.availability import AvailabilityTracker
 from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.discovery import EndpointDiscovery
 from raftkv.client.http.endpoints import EndpointPool
-from raftkv.client.http.limits import ConcurrencyLimits
+from raftkv.client.http.limits import ClientSemaphores
 from raftkv.client.http.session import HttpSession
 from raftkv.client.http.tls import TlsContextLoader, TlsSettings
 from raftkv.client.http.transport import (
@@ -81,10 +81,10 @@ class RequestSender:
         self.runtime = runtime
         self.endpoints = endpoints
         self.credentials = credentials
-        self.cluster_id_tracker = ClusterIdTracker()
+        self.cluster_id_tracker = ClusterIdPin()
         self.availability = AvailabilityTracker()
         self.discovery = EndpointDiscovery(runtime, endpoints, self.send_http_request, enabled=discover)
-        self.limits = ConcurrencyLimits(runtime, self.discovery.group_name_for)
+        self.limits = ClientSemaphores(runtime, self.discovery.group_name_for)
         get_tls_context = TlsContextLoader(tls).get_context
         self.websockets = WebSocketDispatcher(runtime, transport, get_tls_context, enabled=websocket)
         self._session = HttpSession(
@@ -96,7 +96,7 @@ class RequestSender:
 
         The cluster id is reset, because the calls may reach a new cluster, as in a test suite's next test.
         """
-        self.cluster_id_tracker = ClusterIdTracker()
+        self.cluster_id_tracker = ClusterIdPin()
         self.discovery.reopen()
         self._session.reopen()
         self.websockets.reopen()
@@ -109,7 +109,7 @@ class RequestSender:
     async def send_attempt(self, attempt: RequestAttempt) -> BufferedResponse | RaftkvError:
         """Send an attempt over REST, and return the successful response or the error.
 
-        If too many requests are in flight, the attempt waits for a permit from ``ConcurrencyLimits``. If a
+        If too many requests are in flight, the attempt waits for a permit from ``ClientSemaphores``. If a
         WebSocket becomes ready during that wait, the request is sent on the WebSocket instead.
         """
         request = attempt.request

@@ -19,7 +19,7 @@ from raftkv.base.packed_headers import PACKED_HEADER
 from raftkv.client.http.attempts import RequestAttempt
 from raftkv.client.http.credentials import AUTHORIZATION_HEADER
 from raftkv.client.http.endpoints import split_origin_and_prefix
-from raftkv.client.http.limits import ConcurrencyLimits
+from raftkv.client.http.limits import ClientSemaphores
 from raftkv.client.http.tls import TlsContextProvider
 from raftkv.client.http.transport import (
     CONNECT_TIMEOUT_MESSAGE,
@@ -69,7 +69,7 @@ class HttpSession:
         get_tls_context: TlsContextProvider,
         *,
         requires_node_response: bool = False,
-        limits: ConcurrencyLimits | None = None,
+        limits: ClientSemaphores | None = None,
     ) -> None:
         """Create a session.
 

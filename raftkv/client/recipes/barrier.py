@@ -23,7 +23,7 @@ from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.encoding import check_positive_int
 from raftkv.client.errors import BarrierBroken
 from raftkv.client.operations import Delete, ModRevision, Operation, Put, Txn
-from raftkv.client.recipes.base import RecipeClient, build_recipe_prefix
+from raftkv.client.recipes.base import RecipeClientProtocol, build_recipe_prefix
 from raftkv.client.recipes.permissions import ALL_ACTIONS, annotate_permission_error
 from raftkv.client.recipes.view import AsyncView
 from raftkv.client.results import Item
@@ -106,7 +106,7 @@ class AsyncBarrier:
     """
 
     def __init__(
-        self, runtime: Runtime, client: RecipeClient, name: str, parties: int, ttl: Duration
+        self, runtime: Runtime, client: RecipeClientProtocol, name: str, parties: int, ttl: Duration
     ) -> None:
         self.name = name
         self.parties = check_positive_int("parties", parties, MAX_PARTIES)

@@ -1,4 +1,4 @@
-"""``ClusterClock`` provides a wall-clock time on which all client processes agree.
+"""``ClusterWallClock`` provides a wall-clock time on which all client processes agree.
 
 This time is the median of the voters' clocks, which also timestamps the history (``archive/clock.py``).
 Recipes such as schedules store and compare it instead of their host's time, because one host with a wrong
@@ -16,7 +16,7 @@ from raftkv.client.calls.cluster import NodeStatus
 from raftkv.client.recipes.base import logger
 from raftkv.client.retry_state import is_transient
 from raftkv.client.runtime.interface import Runtime
-from raftkv.client.runtime.suspends import Instant
+from raftkv.client.runtime.suspends import SuspendAwareTimestamp
 from raftkv.errors import NoQuorum, RaftkvError
 
 # The time is refreshed periodically, because the members' clocks may be adjusted.
@@ -24,7 +24,7 @@ REFRESH_INTERVAL_S = 10.0
 _SKEW_WARNING_S = 60.0
 
 
-class ClusterClock:
+class ClusterWallClock:
     """The cluster's wall-clock time, as Unix time in seconds.
 
     The estimate lags by the latency of one response, so nothing becomes due too early.
@@ -35,7 +35,7 @@ class ClusterClock:
         self._fetch_status = fetch_status
         # The cluster's wall-clock time minus ``_monotonic_time_s``; None until the first response.
         self._offset_s: float | None = None
-        self._created_at = Instant()
+        self._created_at = SuspendAwareTimestamp()
         self._refreshed_at_s = -inf
         self._has_warned_of_skew = False
 

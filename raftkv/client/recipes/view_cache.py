@@ -26,7 +26,7 @@ class ViewState(NamedTuple):
     revision: int
 
 
-class ViewCache:
+class ViewCacheFile:
     """Stores the state of a view in a file, which processes may share.
 
     Failures are only logged, because a view works without its cache.

@@ -17,8 +17,8 @@ from contextlib import suppress
 from math import inf
 from typing import Any, TypeVar, cast
 
-from raftkv.client.runtime.interface import PeriodicStep, StepSchedule, Task
-from raftkv.client.runtime.suspends import Instant, suspend_aware_sleep
+from raftkv.client.runtime.interface import NextStepTiming, PeriodicStep, Task
+from raftkv.client.runtime.suspends import SuspendAwareTimestamp, suspend_aware_sleep
 
 T = TypeVar("T")
 
@@ -54,11 +54,11 @@ class EventLoopRuntime:
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         return asyncio.create_task(work)
 
-    def spawn_periodic(self, step: PeriodicStep, first_schedule: StepSchedule) -> asyncio.Task[None]:
-        return self.spawn(self._run_periodic_loop(step, first_schedule, spawned_at=Instant()))
+    def spawn_periodic(self, step: PeriodicStep, first_schedule: NextStepTiming) -> asyncio.Task[None]:
+        return self.spawn(self._run_periodic_loop(step, first_schedule, spawned_at=SuspendAwareTimestamp()))
 
     async def _run_periodic_loop(
-        self, step: PeriodicStep, first_schedule: StepSchedule, spawned_at: Instant
+        self, step: PeriodicStep, first_schedule: NextStepTiming, spawned_at: SuspendAwareTimestamp
     ) -> None:
         """Call ``step`` repeatedly. It returns the schedule of its next call, or None to finish."""
         # Subtract the elapsed time, because the event loop may have been blocked before this task first ran.

@@ -48,7 +48,7 @@ class Event(Protocol):
     async def wait(self) -> object: ...
 
 
-class StepSchedule(NamedTuple):
+class NextStepTiming(NamedTuple):
     """When to run the next *step* (iteration) of a periodic task. System suspends count toward the delays.
 
     The step is due after ``delay_s``. The other fields matter only to ``ThreadRuntime``, where steps with the
@@ -62,7 +62,7 @@ class StepSchedule(NamedTuple):
 
 
 # One iteration of a periodic task. Returns the schedule of the next step, or None to finish.
-PeriodicStep = Callable[[], Coroutine[Any, Any, StepSchedule | None]]
+PeriodicStep = Callable[[], Coroutine[Any, Any, NextStepTiming | None]]
 
 
 class Runtime(Protocol):
@@ -95,7 +95,7 @@ class Runtime(Protocol):
     def spawn(self, work: Coroutine[Any, Any, T]) -> Task[T]:
         """Run ``work`` in the background."""
 
-    def spawn_periodic(self, step: PeriodicStep, first_schedule: StepSchedule) -> Task[None]:
+    def spawn_periodic(self, step: PeriodicStep, first_schedule: NextStepTiming) -> Task[None]:
         """Run ``step`` in the background on ``first_schedule``, then on each schedule that it returns."""
 
     def current_task(self) -> object:

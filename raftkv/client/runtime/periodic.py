@@ -13,11 +13,11 @@ from functools import partial
 from math import inf
 from typing import NamedTuple, Protocol
 
-from raftkv.client.runtime.interface import Notifier, Runtime, StepSchedule
+from raftkv.client.runtime.interface import NextStepTiming, Notifier, Runtime
 from raftkv.client.runtime.suspends import SUSPEND_CHECK_INTERVAL_S, time_since_boot_s
 
-# Each ``StepSchedule.pool_key`` has its own thread pool, so that hung steps don't delay those of other pools
-# (docs/decisions/126-clients-limit-their-connections.md).
+# Each ``NextStepTiming.pool_key`` has its own thread pool, so that hung steps don't delay those of other
+# pools (docs/decisions/126-clients-limit-their-connections.md).
 MAX_THREADS_PER_POOL = 16
 
 # The pool for steps that got no thread within their ``max_delay_s``. Such a step must return without
@@ -70,7 +70,7 @@ class PeriodicScheduler:
         """Whether the timer thread is still running although all tasks have finished."""
         return bool(self._timer_tokens) and not self._next_steps and not self._pool_key_by_worker
 
-    def add(self, task: PeriodicTask, schedule: StepSchedule) -> None:
+    def add(self, task: PeriodicTask, schedule: NextStepTiming) -> None:
         """Schedule the task's next step. Raises ``RuntimeError`` if the timer thread can't start."""
         now_s = time_since_boot_s()
         step = _ScheduledStep(task, now_s + schedule.delay_s, now_s + schedule.max_delay_s, schedule.pool_key)

@@ -1,8 +1,8 @@
 """Clocks and timeouts that count system suspends, because leases keep expiring while a laptop sleeps.
 
 On Linux and macOS, ``time.monotonic`` and all timers stop during a suspend. Code that decides whether
-something is still held or fresh therefore measures from an ``Instant``. The wall clock isn't used, because it
-can be adjusted (decision 88).
+something is still held or fresh therefore measures from a ``SuspendAwareTimestamp``. The wall clock isn't
+used, because it can be adjusted (decision 88).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def time_since_boot_s() -> float:
         return time.monotonic()
 
 
-class Instant:
+class SuspendAwareTimestamp:
     """A suspend-aware timestamp of this object's creation."""
 
     __slots__ = ("_monotonic_s", "_since_boot_s")
@@ -64,7 +64,7 @@ class Instant:
 @asynccontextmanager
 async def suspend_aware_timeout(runtime: Runtime, delay_s: float) -> AsyncIterator[None]:
     """Like ``runtime.timeout``, but suspends count toward ``delay_s``."""
-    started_at = Instant()
+    started_at = SuspendAwareTimestamp()
     deadline = runtime.time() + delay_s
     timer: Timer
 

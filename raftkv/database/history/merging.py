@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from raftkv.archive.records import ChangeRecord, HistoricalRangePage, RangeGap
 from raftkv.database.history.point_in_time import PointInTime, make_store_mismatch_error
-from raftkv.database.history.reading import HistoryPage, KeyChanges
+from raftkv.database.history.reading import GroupKeyStatesPage, KeyChanges
 from raftkv.state_machine.engine.sharding.owners import FIRST_EPOCH
 from raftkv.state_machine.store.ring import shard_of_key
 from raftkv.state_machine.store.row import Item, unpack_item, unpack_mod_revision
@@ -61,7 +61,7 @@ class KeyVersion(NamedTuple):
     record: ChangeRecord | None
 
 
-def attach_history_positions(pages: Sequence[HistoryPage]) -> tuple[PointInTime, ...]:
+def attach_history_positions(pages: Sequence[GroupKeyStatesPage]) -> tuple[PointInTime, ...]:
     """Return the query's points in time, with each group's history position attached.
 
     With these positions, later requests read the same state. A point given as a revision needs none.
@@ -85,7 +85,7 @@ def attach_history_positions(pages: Sequence[HistoryPage]) -> tuple[PointInTime,
 
 
 def merge_key_states(
-    pages: Sequence[HistoryPage], start: bytes, end: bytes | None, *, reverse: bool
+    pages: Sequence[GroupKeyStatesPage], start: bytes, end: bytes | None, *, reverse: bool
 ) -> tuple[list[KeyStatesOverTime], bytes | None]:
     """Merge the key states in the part of a range that all ``pages`` cover.
 
@@ -125,7 +125,11 @@ def merge_key_states(
 
 
 def _find_next_page_key(
-    pages: Sequence[HistoryPage], evicted_prefixes: Sequence[RangeGap], end: bytes | None, *, reverse: bool
+    pages: Sequence[GroupKeyStatesPage],
+    evicted_prefixes: Sequence[RangeGap],
+    end: bytes | None,
+    *,
+    reverse: bool,
 ) -> bytes | None:
     """Return the key at which the shortest page ends, or None if nothing remains to be read."""
     page_ends = [page.next_page_key for page in pages if page.next_page_key is not None]
@@ -143,7 +147,7 @@ def _find_next_page_key(
     return next_page_key
 
 
-def _merge_historical_ranges(pages: Sequence[HistoryPage]) -> list[_MergedHistoricalRange]:
+def _merge_historical_ranges(pages: Sequence[GroupKeyStatesPage]) -> list[_MergedHistoricalRange]:
     """Combine the groups' ranges into one per point in time or, in a query for deleted keys, a single one."""
     lists_deletions = not pages[0].points_in_time
     ranges_by_group = [page.past_ranges for page in pages]
@@ -158,7 +162,7 @@ def _merge_historical_ranges(pages: Sequence[HistoryPage]) -> list[_MergedHistor
 
 
 def _drop_possibly_superseded_deletions(
-    deletions: dict[bytes, ChangeRecord], pages: Sequence[HistoryPage]
+    deletions: dict[bytes, ChangeRecord], pages: Sequence[GroupKeyStatesPage]
 ) -> None:
     """Remove the deletions that might not be their key's latest deletion.
 

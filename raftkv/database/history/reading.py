@@ -45,7 +45,7 @@ class _GroupRemovalPosition(NamedTuple):
     history_time_ms: int
 
 
-class HistoryPageQuery(Struct, frozen=True, tag="window"):
+class KeyStatesPageQuery(Struct, frozen=True, tag="window"):
     """A query for about ``limit`` keys from the start of a range, or from its end with ``reverse``."""
 
     start: bytes
@@ -58,7 +58,7 @@ class HistoryPageQuery(Struct, frozen=True, tag="window"):
     changed_only: bool = False
 
 
-class HistoryPage(Struct):
+class GroupKeyStatesPage(Struct):
     """One group's keys in a range, now and at the requested points in time.
 
     Example: the key ``a`` changed from 1 to 2 a minute ago, and ``b`` is still 5. In the page for an hour
@@ -104,7 +104,7 @@ class KeyChanges(Struct):
     If ``has_more``, there are at least two ``records``, as the first may repeat the previous page's last.
     """
 
-    # ``served_shard_flags`` and ``shard_epochs`` are as in ``HistoryPage``.
+    # ``served_shard_flags`` and ``shard_epochs`` are as in ``GroupKeyStatesPage``.
     served_shard_flags: bytes = field(name="serving")
     shard_epochs: list[int] = field(name="epochs")
     # The current row, or None if the key is absent or this group doesn't serve it.
@@ -169,7 +169,7 @@ class HistoryReader:
         shards = self._shard_locator.local_shard_state
         return [] if shards is None else [shard.epoch for shard in shards.local_shards]
 
-    async def read_page(self, query: HistoryPageQuery, deadline: float) -> HistoryPage:
+    async def read_page(self, query: KeyStatesPageQuery, deadline: float) -> GroupKeyStatesPage:
         """Return this group's page for ``query``.
 
         Raises ``BadRequest``, ``FutureRevision`` or ``CrossShard`` for an invalid point in time.
@@ -187,7 +187,7 @@ class HistoryReader:
         for position, revision in zip(positions, revisions, strict=True):
             is_exact = position.revision is not None or await archive.is_time_lookup_exact(revision)
             exact_revisions.append(revision if is_exact else 0)
-        page = HistoryPage(
+        page = GroupKeyStatesPage(
             cluster_id=self._shard_locator.identity.cluster_id,
             served_shard_flags=self._shard_locator.shard_visibility.served_shard_flags,
             shard_epochs=self._shard_epochs,
@@ -223,7 +223,7 @@ class HistoryReader:
             error.extra["oldest"] = min(oldest, left_at_revision)
 
     async def _fill_page_with_past_rows(
-        self, page: HistoryPage, query: HistoryPageQuery, revisions: list[int], *, changed_only: bool
+        self, page: GroupKeyStatesPage, query: KeyStatesPageQuery, revisions: list[int], *, changed_only: bool
     ) -> None:
         """Read the current rows, and the past rows at each of ``revisions``, into ``page``.
 
@@ -252,7 +252,7 @@ class HistoryReader:
         ]
 
     async def _read_past_rows(
-        self, query: HistoryPageQuery, revision: int, stop_key: bytes | None
+        self, query: KeyStatesPageQuery, revision: int, stop_key: bytes | None
     ) -> HistoricalRangePage:
         """Return the rows at ``revision`` of the keys that changed since, no further than ``stop_key``."""
         if revision >= self._kv_store.revision:
@@ -266,7 +266,7 @@ class HistoryReader:
         return await self._archive.read_range_at(start, end, revision, query.limit, reverse=query.reverse)
 
     async def _fill_page_with_deletions(
-        self, page: HistoryPage, query: HistoryPageQuery, deadline: float, *, changed_only: bool
+        self, page: GroupKeyStatesPage, query: KeyStatesPageQuery, deadline: float, *, changed_only: bool
     ) -> None:
         """Read the current rows, and the last deletion of each key, into ``page``."""
         archive = self._archive

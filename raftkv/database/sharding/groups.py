@@ -47,6 +47,8 @@ NO_COPY_VERSION = -1
 _MAX_CHANGES_PER_COMMAND = 100
 _MAX_BYTES_PER_COMMAND = 256 << 10
 
+_NO_HOME_CLUSTER = ""
+
 
 # Cached because ``ShardMover`` polls each group's state every second, and that state seldom changes.
 _decode_shards = lru_cache(maxsize=32)(GroupShardState.decode)
@@ -79,7 +81,7 @@ TableUpdater = Callable[[Callable[[ShardOwnerTable], ShardOwnerTable], float], A
 """``(change, deadline)``: apply ``change`` to the home cluster's current table, and return the result."""
 
 
-class ShardAdminHost(Protocol):
+class ShardAdminDatabaseProtocol(Protocol):
     """The subset of ``Database`` that shard administration needs."""
 
     @property
@@ -100,7 +102,9 @@ class ShardAdminHost(Protocol):
 class GroupRpcHandler:
     """Serves RPCs for the local group. Invoke them through ``call``, which adds a read barrier if needed."""
 
-    def __init__(self, host: ShardAdminHost, machine: KvMachine, update_table: TableUpdater) -> None:
+    def __init__(
+        self, host: ShardAdminDatabaseProtocol, machine: KvMachine, update_table: TableUpdater
+    ) -> None:
         self._host = host
         self._update_table = update_table
         self._machine = machine
@@ -347,8 +351,8 @@ class GroupRpcHandler:
     async def fence_cluster(self, replaced_cluster_id: str, /, *, deadline: float) -> None:
         """Permanently stop serving if ``replaced_cluster_id`` is this cluster's id."""
         if replaced_cluster_id == self._host.node_interface.cluster_id:
-            # Any cluster may send a ``FenceGroup`` step, so the home cluster's id is left empty.
-            await self.apply_steps("", [encode(FenceGroup())], deadline=deadline)
+            # Any cluster may send a ``FenceGroup`` step.
+            await self.apply_steps(_NO_HOME_CLUSTER, [encode(FenceGroup())], deadline=deadline)
             logger.error("Group was replaced by a restored one, and no longer serves clients. Stop its nodes")
 
     async def announce_group(

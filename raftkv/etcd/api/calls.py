@@ -27,7 +27,7 @@ from typing import Any, TypeVar
 from raftkv.api.extension import ClientPortContext
 from raftkv.api.http.admission import enforce_user_limits
 from raftkv.api.http.audit import AuditRecord
-from raftkv.api.http.events import EventCache
+from raftkv.api.http.events import StreamEventCache
 from raftkv.api.http.memory_reservation import ITEM_OVERHEAD_BYTES, MAX_UNRESERVED_BYTES, RequestMemoryTracker
 from raftkv.database import Database
 from raftkv.database.auth.sessions import looks_like_token
@@ -160,7 +160,7 @@ class EtcdServerContext:
         self.max_message_bytes = self.limits.max_request_bytes + _REQUEST_SIZE_MARGIN_BYTES
         # A lower limit for streams, because an incomplete message stays in memory while its stream is open.
         self.max_stream_message_bytes = 2 * self.limits.max_key_bytes + _MAX_STREAM_FIELDS_BYTES
-        self.event_cache = EventCache[bytes]()
+        self.event_cache = StreamEventCache[bytes]()
         # Limits the number of concurrent calls that read the whole store.
         self.full_scan_semaphore = asyncio.Semaphore(self.limits.max_backups)
         self.health_watch_count = 0

@@ -246,7 +246,7 @@ def _wait_for_read_consistency(call: EtcdCall, *, is_serializable: bool) -> Awai
     if is_serializable:
         return call.database.wait_until_fresh(_STALE, call.deadline_from_now)
     if call.shared_read_barrier is not None:
-        # ``ReadBatcher`` has already waited for one barrier for several calls.
+        # ``RangeCallBatcher`` has already waited for one barrier for several calls.
         return call.shared_read_barrier
     return call.context.node_interface.read_barrier(call.deadline_from_now)
 

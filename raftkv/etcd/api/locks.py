@@ -53,8 +53,12 @@ from raftkv.state_machine.store.row import Item, to_client_key, without_value
 _DEFAULT_TTL_MS = 60_000
 _BARRIER_RETRY_S = 0.2
 
+_RANDOM_LEASE_ID = 0
 
-class _LeaderVersion(NamedTuple):
+_KEEP_CURRENT_LEASE = None
+
+
+class _LeaderKeyVersion(NamedTuple):
     """Identifies an election's leader and its value, without holding the value, which may be large."""
 
     key: bytes
@@ -90,8 +94,7 @@ async def campaign(call: EtcdCall, request: Message) -> Fields:
 @rpc_method("v3electionpb.Election.Proclaim", "election/proclaim")
 async def proclaim(call: EtcdCall, request: Message) -> Fields:
     key, create_revision = _parse_leader_key(call, request)
-    # ``lease=None`` keeps the key's current lease.
-    put = EtcdPut(key, request.value, lease=None)
+    put = EtcdPut(key, request.value, lease=_KEEP_CURRENT_LEASE)
     result = await apply_write(
         call, _make_conditional_txn(key, create_revision, put), adds_bytes=len(key) + len(request.value)
     )
@@ -130,7 +133,7 @@ async def observe(call: EtcdCall, request: Message) -> None:
     await call.database.node_interface.read_barrier(call.deadline_from_now)
     head_query = _make_queue_head_query(call, request.name)
     # None while there is no leader.
-    last_sent: _LeaderVersion | None = None
+    last_sent: _LeaderKeyVersion | None = None
 
     async def send_leader_changes(watch: Watch) -> None:
         nonlocal last_sent
@@ -175,9 +178,8 @@ async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease_id: int, value: b
     _require_read_access(call, head_query)
     has_client_lease = bool(lease_id)
     if not has_client_lease:
-        # ``lease=0`` requests a random id.
         granted = await call.database.etcd.grant_lease(
-            _DEFAULT_TTL_MS, lease=0, deadline=call.deadline_from_now
+            _DEFAULT_TTL_MS, lease=_RANDOM_LEASE_ID, deadline=call.deadline_from_now
         )
         lease_id = granted.lease
     key = parse_writable_key(call, b"%b/%x" % (name, lease_id))
@@ -312,13 +314,13 @@ async def _try_read_barrier(call: EtcdCall) -> bool:
 
 
 async def _send_leader_if_changed(
-    call: EtcdCall, head_query: EtcdRange, last_sent: _LeaderVersion | None
-) -> _LeaderVersion | None:
+    call: EtcdCall, head_query: EtcdRange, last_sent: _LeaderKeyVersion | None
+) -> _LeaderKeyVersion | None:
     """Send the leader unless it matches ``last_sent``. Return its version, or None if there is no leader."""
     try:
         while (leader := await _read_first_match(call, head_query)) is not None:
             key, item = leader
-            leader_version = _LeaderVersion(key, item.mod_revision)
+            leader_version = _LeaderKeyVersion(key, item.mod_revision)
             size_bytes = len(item.value)
             if leader_version == last_sent:
                 return leader_version

@@ -35,7 +35,7 @@ _MAX_STALENESS_MS = 500
 _ReadBatch = OrderedDict[EtcdCall, None]
 
 
-class ReadBatcher:
+class RangeCallBatcher:
     """Batches one node's ``Range`` calls. ``run_call`` must run a call to completion without raising."""
 
     def __init__(

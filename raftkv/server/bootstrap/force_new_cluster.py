@@ -20,7 +20,7 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import IDENTITY_NAME, read_identity
 from raftkv.storage.recovery import RecoveredLog, recover_wal
-from raftkv.storage.segment import EXIT_CONFIG, EXIT_CORRUPT, FileOwner
+from raftkv.storage.segment import EXIT_CONFIG, EXIT_CORRUPT, OwningNode
 from raftkv.storage.snapshot_files import SnapshotStore
 from raftkv.storage.startup import choose_snapshot, recover_log_and_check_truncation
 
@@ -30,7 +30,7 @@ class SurvivingNodeState:
     """The result of replaying a surviving node's snapshot and log."""
 
     # The cluster id and node id to which the files belong.
-    owner: FileOwner
+    owner: OwningNode
 
     # The ids of the node's cluster and its predecessors (``consensus/lineage.py``).
     cluster_ids: tuple[str, ...]

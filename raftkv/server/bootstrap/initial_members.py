@@ -2,7 +2,8 @@
 
 For example, with the members n1, n2 and n3:
 
-- Each member polls the other two. Both the poll and its response describe their sender (``InitialMember``).
+- Each member polls the other two. Polls and responses describe their sender
+  (``InitialMemberMessage``).
 - n1 has the lowest id, so it is the creator. It waits until all three have no data, or the same backup.
 - n1 writes the first log entries, and then announces the new cluster (``InitialClusterState``) to n2 and n3.
 - If n3 misses the announcement, it gets the cluster in response to a later poll.
@@ -24,7 +25,7 @@ from raftkv.consensus.types import NodeId
 from raftkv.errors import FatalNodeError, format_error_line
 from raftkv.server.bootstrap.rules import (
     BootstrapRejected,
-    InitialMember,
+    InitialMemberMessage,
     RestorePoint,
     build_initial_cluster_state,
     build_local_member_info,
@@ -59,7 +60,7 @@ MAX_BACKOFF_S = 1.0
 class BootstrapParticipant(Protocol):
     """The interface that a node exposes to peers, clients and probes before it belongs to a cluster.
 
-    Implemented by ``ClusterBootstrap`` and ``restoring.RestoringPhase``.
+    Implemented by ``ClusterBootstrap`` and ``restoring.RestoringParticipant``.
     """
 
     @property
@@ -83,7 +84,7 @@ class ClusterExistsError(FatalNodeError):
     def __init__(
         self,
         rejection: BootstrapRejected,
-        local_member: InitialMember,
+        local_member: InitialMemberMessage,
         ancestor_cluster_ids: Sequence[str] = (),
     ) -> None:
         super().__init__(format_rejection_advice(rejection, local_member, ancestor_cluster_ids), EXIT_CORRUPT)
@@ -140,10 +141,10 @@ class ClusterBootstrap:
         self._min_revision = restored_data.min_revision if restored_data else 0
 
         # Each peer's description, from the latest poll that it sent to this node.
-        self._received_descriptions: dict[NodeId, InitialMember] = {}
+        self._received_descriptions: dict[NodeId, InitialMemberMessage] = {}
 
         # The initial members that responded to the latest poll.
-        self._responding_peers: list[InitialMember] = []
+        self._responding_peers: list[InitialMemberMessage] = []
 
         self._wakeup = asyncio.Event()
 
@@ -197,7 +198,7 @@ class ClusterBootstrap:
             self._wakeup.set()
             if self._pending_poll is not None:
                 self._pending_poll.cancel()
-        elif isinstance(message, InitialMember) and message.node in self._peer_addresses:
+        elif isinstance(message, InitialMemberMessage) and message.node in self._peer_addresses:
             is_new_description = self._received_descriptions.get(message.node) != message
             if is_new_description:
                 # The sender has started or changed, so poll again without waiting for the backoff.
@@ -242,7 +243,7 @@ class ClusterBootstrap:
         responses = await asyncio.gather(
             *(self._send_to_peer(node, request) for node in self._peer_addresses)
         )
-        poll_results: dict[NodeId, InitialMember | _FailureReason] = {}
+        poll_results: dict[NodeId, InitialMemberMessage | _FailureReason] = {}
         for node, response in zip(self._peer_addresses, responses, strict=True):
             if isinstance(response, BootstrapRejected):
                 if not self._is_cluster_being_replaced(response.cluster_id):
@@ -256,7 +257,7 @@ class ClusterBootstrap:
                     self._announced_cluster = response
                     return response
                 poll_results[node] = "it has another data directory now"
-            elif isinstance(response, InitialMember) and response.node != node:
+            elif isinstance(response, InitialMemberMessage) and response.node != node:
                 poll_results[node] = f"{self._peer_addresses[node]} is another node"
             else:
                 poll_results[node] = response
@@ -276,15 +277,17 @@ class ClusterBootstrap:
         # The id of a restored cluster starts with this hash of the restore options.
         return bool(fingerprint) and not cluster_id.startswith(fingerprint)
 
-    def _list_restored_peers(self) -> list[InitialMember]:
+    def _list_restored_peers(self) -> list[InitialMemberMessage]:
         """Return the peers that have restored a backup with the same options as this node."""
         fingerprint = self._local_member.restore_fingerprint
         return [peer for peer in self._responding_peers if peer.restore_fingerprint == fingerprint]
 
-    def _record_poll_results(self, poll_results: Mapping[NodeId, InitialMember | _FailureReason]) -> None:
+    def _record_poll_results(
+        self, poll_results: Mapping[NodeId, InitialMemberMessage | _FailureReason]
+    ) -> None:
         """Record which members have responded, and which are blocking the bootstrap."""
         self._responding_peers = [
-            result for result in poll_results.values() if isinstance(result, InitialMember)
+            result for result in poll_results.values() if isinstance(result, InitialMemberMessage)
         ]
         waiting_for = find_blocking_members(self._local_member, poll_results)
         if waiting_for and waiting_for != self.waiting_for:
@@ -292,7 +295,7 @@ class ClusterBootstrap:
         self.waiting_for = waiting_for
 
     def _check_restore_points_match(
-        self, restore_point: RestorePoint, restored_peers: Sequence[InitialMember]
+        self, restore_point: RestorePoint, restored_peers: Sequence[InitialMemberMessage]
     ) -> None:
         """Raise ``RestorePointMismatchError`` if this node must restore again to match its peers' data."""
         restore_time = choose_common_restore_time(
@@ -305,7 +308,7 @@ class ClusterBootstrap:
 
     async def _send_to_peer(
         self, node: NodeId, request: bytes
-    ) -> InitialMember | InitialClusterState | BootstrapRejected | _FailureReason:
+    ) -> InitialMemberMessage | InitialClusterState | BootstrapRejected | _FailureReason:
         """Return the response from ``node``, or an error message if the request failed."""
         try:
             return decode_bootstrap_message(await self._send_request(self._peer_addresses[node], request))

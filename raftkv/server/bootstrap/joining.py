@@ -40,7 +40,7 @@ from raftkv.storage.bootstrap import (
 from raftkv.storage.cluster_conflict import check_no_conflict_marker
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import NodeIdentity, generate_hex_id, write_identity
-from raftkv.storage.segment import FileOwner
+from raftkv.storage.segment import OwningNode
 
 logger = get_logger(__name__)
 
@@ -237,4 +237,4 @@ def parse_cluster_response(raw: bytes) -> tuple[str, dict[NodeId, str]]:
 def _validate_cluster_id(cluster_id: str) -> None:
     """Raise ValueError unless ``cluster_id`` is valid as the owner of this node's files."""
     # The constructor validates the ids.
-    FileOwner(cluster_id, NodeId("any"))
+    OwningNode(cluster_id, NodeId("any"))

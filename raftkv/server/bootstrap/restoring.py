@@ -34,7 +34,7 @@ from raftkv.server.bootstrap.initial_members import (
 from raftkv.server.bootstrap.rules import (
     BootstrapMessage,
     BootstrapRejected,
-    InitialMember,
+    InitialMemberMessage,
     RestorePoint,
     build_local_member_info,
     decode_bootstrap_message,
@@ -76,7 +76,7 @@ class _SubprocessFailedError(ChildProcessError):
         self.exit_code = exit_code
 
 
-class RestoringPhase:
+class RestoringParticipant:
     """The ``BootstrapParticipant`` of a node that is reading the backup."""
 
     is_ready = False
@@ -315,7 +315,7 @@ class _StartupRestorer:
             ):
                 raise ClusterExistsError(response, local_member)
             if (
-                isinstance(response, InitialMember)
+                isinstance(response, InitialMemberMessage)
                 and response.restore_fingerprint == fingerprint
                 and response.restored_time
             ):
@@ -325,7 +325,7 @@ class _StartupRestorer:
     async def _restore_to_staging(self, restore_time: str) -> RestorePoint:
         """Replace the staged data with the backup as of ``restore_time``, and then write the marker file."""
         config = self._config
-        phase = RestoringPhase()
+        phase = RestoringParticipant()
         # The clusters whose data earlier restores have moved aside.
         replaced_cluster_ids = read_replaced_cluster_ids(self._files, config.data_dir)
         if any(_is_created_by_this_restore(config, cluster_id) for cluster_id in replaced_cluster_ids):

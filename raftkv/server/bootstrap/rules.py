@@ -49,7 +49,7 @@ _MAX_FIRST_ENTRIES_BYTES = 32 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class InitialMember:
+class InitialMemberMessage:
     """The message that a member sends about itself until it belongs to a cluster."""
 
     node: NodeId
@@ -100,7 +100,7 @@ class BootstrapRejected:
     is_member: bool
 
 
-BootstrapMessage = InitialMember | InitialClusterState | BootstrapRejected
+BootstrapMessage = InitialMemberMessage | InitialClusterState | BootstrapRejected
 
 
 # -- creating the cluster ----------------------------------------------------------------------------------
@@ -108,10 +108,10 @@ BootstrapMessage = InitialMember | InitialClusterState | BootstrapRejected
 
 def build_local_member_info(
     config: Config, identity: NodeIdentity, restore_point: RestorePoint | None = None
-) -> InitialMember:
+) -> InitialMemberMessage:
     """Return the message that this node sends to the other initial members."""
     restored_data = identity.starting_data
-    return InitialMember(
+    return InitialMemberMessage(
         node=config.node_id,
         directory_id=identity.directory,
         address=config.peer_address,
@@ -123,13 +123,13 @@ def build_local_member_info(
     )
 
 
-def cluster_creator_id(member: InitialMember) -> NodeId:
+def cluster_creator_id(member: InitialMemberMessage) -> NodeId:
     """Return the creator's node id: the lowest id in the member's ``--cluster`` option."""
     return member.initial_members[0]
 
 
 def find_blocking_members(
-    local_member: InitialMember, responses: Mapping[NodeId, InitialMember | str]
+    local_member: InitialMemberMessage, responses: Mapping[NodeId, InitialMemberMessage | str]
 ) -> dict[NodeId, str]:
     """Return the initial members that are blocking the bootstrap, each mapped to the reason.
 
@@ -159,7 +159,7 @@ def find_blocking_members(
 
 
 def choose_common_restore_time(
-    initial_members: Sequence[InitialMember], local_point: RestorePoint, *, restores_latest: bool
+    initial_members: Sequence[InitialMemberMessage], local_point: RestorePoint, *, restores_latest: bool
 ) -> str | None:
     """Return the time that this node must restore instead of ``local_point``, or None to keep its data.
 
@@ -183,7 +183,7 @@ def choose_common_restore_time(
 
 
 def build_initial_cluster_state(
-    initial_members: Sequence[InitialMember],
+    initial_members: Sequence[InitialMemberMessage],
     cluster_id: str,
     ancestor_cluster_ids: Sequence[str],
     min_revision: int = 0,
@@ -218,7 +218,9 @@ def build_initial_cluster_state(
     return InitialClusterState(cluster_id, dict(voters_and_addresses.addresses), tuple(entries), min_revision)
 
 
-def may_accept_initial_state(initial_state: InitialClusterState, initial_member: InitialMember) -> bool:
+def may_accept_initial_state(
+    initial_state: InitialClusterState, initial_member: InitialMemberMessage
+) -> bool:
     """Return whether the first entries of ``initial_state`` list the data directory of ``initial_member``.
 
     A response to a late member may omit the entries (see ``decide_admission``). The result is then True,
@@ -245,7 +247,7 @@ class _RejectionCause(NamedTuple):
 
 
 def decide_admission(
-    initial_member: InitialMember,
+    initial_member: InitialMemberMessage,
     memberships: Sequence[Membership],
     cluster_id: str,
     *,
@@ -285,7 +287,7 @@ def decide_admission(
 
 
 def _find_rejection_cause(
-    initial_member: InitialMember, membership: Membership, *, has_connected_before: bool
+    initial_member: InitialMemberMessage, membership: Membership, *, has_connected_before: bool
 ) -> _RejectionCause | None:
     """Return why ``membership`` rejects the initial member, or None if it may join."""
     node = initial_member.node
@@ -307,7 +309,9 @@ def _find_rejection_cause(
 
 
 def format_rejection_advice(
-    rejection: BootstrapRejected, initial_member: InitialMember, ancestor_cluster_ids: Sequence[str] = ()
+    rejection: BootstrapRejected,
+    initial_member: InitialMemberMessage,
+    ancestor_cluster_ids: Sequence[str] = (),
 ) -> str:
     """Return the message that tells the operator of a rejected initial member what to do.
 
@@ -349,12 +353,12 @@ def format_rejection_advice(
 
 # These names are sent to other nodes, so never change them.
 _MESSAGE_KINDS: dict[type, str] = {
-    InitialMember: "initial_member",
+    InitialMemberMessage: "initial_member",
     InitialClusterState: "beginning",
     BootstrapRejected: "rejected",
 }
 
-# The fields of ``InitialMember`` that have another name on the wire.
+# The fields of ``InitialMemberMessage`` that have another name on the wire.
 _WIRE_FIELD_NAMES = {
     "directory_id": "directory",
     "feature_level": "level",
@@ -372,7 +376,7 @@ def encode_bootstrap_message(message: BootstrapMessage) -> bytes:
         if not message.min_revision:
             # Omit the default, for compatibility with earlier releases.
             del document["min_revision"]
-    elif isinstance(message, InitialMember) and not message.restore_fingerprint:
+    elif isinstance(message, InitialMemberMessage) and not message.restore_fingerprint:
         del document["restore"], document["moment"]
     return msgspec.json.encode(document)
 
@@ -403,7 +407,7 @@ def _parse_initial_member(
     level: int,
     restore: str = "",
     moment: str = "",
-) -> InitialMember:
+) -> InitialMemberMessage:
     member_ids = tuple(_validate_id(member_id) for member_id in initial_members)
     if (
         type(level) is not int
@@ -413,7 +417,7 @@ def _parse_initial_member(
     ):
         raise ValueError("expected an integer level, and sorted, unique member ids that include the sender")
     valid_checksum = _validate_text(checksum)
-    return InitialMember(
+    return InitialMemberMessage(
         _validate_id(node),
         _validate_id(directory),
         _validate_address(address),

@@ -1,6 +1,6 @@
 """Loads a node's data at startup: recovers the log, and restores the newest usable snapshot.
 
-Each startup from a data directory is a new *incarnation* of the node. Incarnations are numbered, so that the
+Each start from a data directory is a new *incarnation* of the node. Incarnations are numbered, so that the
 cluster can tell a restarted node from an outdated copy of its directory.
 """
 

@@ -35,6 +35,8 @@ _POLL_INTERVAL_S = 0.25
 # The maximum delay before the next scrub while a corrupt file remains.
 _MAX_RETRY_DELAY_S = 60.0
 
+_DROP_NO_ENTRIES = Index(0)
+
 
 class CorruptionMonitor:
     """Scrubs the data directory, and cleans up after a repair."""
@@ -189,8 +191,8 @@ class CorruptionMonitor:
     async def _wait_for_log_writer(self) -> None:
         """Wait until the WAL writer thread has finished all operations queued so far."""
         done = asyncio.Event()
-        # Index 0 drops no entries, so this call serves as a barrier.
-        self._context.log_writer.compact_through(Index(0), done.set)
+        # This call only serves as a barrier.
+        self._context.log_writer.compact_through(_DROP_NO_ENTRIES, done.set)
         await done.wait()
 
     def _list_data_dir(self) -> list[str]:

@@ -42,7 +42,7 @@ class _PendingRemoval(NamedTuple):
     started_at_s: float
 
 
-class MemberTracker:
+class MembershipMonitor:
     """Reacts to membership changes on behalf of this node, and builds the member list for clients."""
 
     def __init__(self, context: NodeContext, on_removed: Callable[[], None]) -> None:

@@ -68,7 +68,7 @@ def find_replaced_members(node: ConsensusNode, peers: Sequence[PeerView]) -> dic
     return replaced_members
 
 
-class RejectionMonitor:
+class NodeRejectionMonitor:
     """Detects that this node was rejected or removed.
 
     It also records the log index that each peer has acknowledged. The transport uses that index to reject a

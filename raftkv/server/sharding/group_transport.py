@@ -79,7 +79,7 @@ _RETRYABLE_STATUSES = frozenset({HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, 
 
 
 @dataclass(slots=True, eq=False)
-class _RemoteNode:
+class _RemoteNodeHealth:
     """The health state of a node in another group. Times are on the event loop's clock."""
 
     url: str
@@ -130,7 +130,7 @@ class HttpGroupTransport:
         self._rpc_pool = GroupConnectionPool(get_tls_context, max(1, rpc_connections))
         self._forwarding_pool = GroupConnectionPool(get_tls_context, max_connections - rpc_connections)
         self._health_check_pool = GroupConnectionPool(get_tls_context, _MAX_CONCURRENT_HEALTH_CHECKS)
-        self._nodes: dict[tuple[str, GroupIdentity | None], _RemoteNode] = {}
+        self._nodes: dict[tuple[str, GroupIdentity | None], _RemoteNodeHealth] = {}
 
     def has_credentials(self) -> bool:
         return self._has_certificate or bool(self._credentials.get_headers())
@@ -161,7 +161,7 @@ class HttpGroupTransport:
         if is_user_request:
             request = self._with_node_tokens(request)
         pool = self._forwarding_pool if is_user_request else self._rpc_pool
-        nodes = [self._nodes.setdefault((url, identity), _RemoteNode(url, identity)) for url in urls]
+        nodes = [self._nodes.setdefault((url, identity), _RemoteNodeHealth(url, identity)) for url in urls]
         untried_nodes = sorted(nodes, key=lambda node: node.deprioritized_at_s)
 
         # A long poll's waiting time isn't part of the timeout, and isn't spent on finding a live node.
@@ -172,7 +172,7 @@ class HttpGroupTransport:
         unknown_outcome_error: RaftkvError | None = None
         # The latest node-specific error response, which is returned if no other node succeeds.
         last_error_response: GroupHttpResponse | None = None
-        while node := await self._find_live_node(
+        while node := await self._probe_for_live_node(
             untried_nodes, deadline - request.remaining_wait_s(_now()), _HEALTH_CHECK_STAGGER_S
         ):
             untried_nodes.remove(node)
@@ -242,8 +242,8 @@ class HttpGroupTransport:
 
     async def _send_to_node(
         self,
-        node: _RemoteNode,
-        fallback_nodes: Sequence[_RemoteNode],
+        node: _RemoteNodeHealth,
+        fallback_nodes: Sequence[_RemoteNodeHealth],
         pool: GroupConnectionPool,
         request: ForwardedRequest,
         deadline: float,
@@ -272,7 +272,7 @@ class HttpGroupTransport:
 
     async def _send_and_verify_responder(
         self,
-        node: _RemoteNode,
+        node: _RemoteNodeHealth,
         pool: GroupConnectionPool,
         request: ForwardedRequest,
         headers_timeout_s: float,
@@ -301,9 +301,9 @@ class HttpGroupTransport:
 
     # -- health checks -------------------------------------------------------------------------------------
 
-    async def _find_live_node(
-        self, nodes: Sequence[_RemoteNode], deadline: float, stagger_s: float
-    ) -> _RemoteNode | None:
+    async def _probe_for_live_node(
+        self, nodes: Sequence[_RemoteNodeHealth], deadline: float, stagger_s: float
+    ) -> _RemoteNodeHealth | None:
         """Return the first of ``nodes`` that is responsive, or None if none is.
 
         Health checks are staggered, as in Happy Eyeballs. For example, with a ``stagger_s`` of 0.1, the first
@@ -314,11 +314,11 @@ class HttpGroupTransport:
         # promptly.
         fresh_after_s = _now() - _HEALTH_TTL_S
 
-        def is_alive(node: _RemoteNode) -> bool:
+        def is_alive(node: _RemoteNodeHealth) -> bool:
             return node.responded_at_s > fresh_after_s
 
         # Each iteration adds one candidate. Once all nodes are candidates, the loop only waits for checks.
-        candidates: list[_RemoteNode] = []
+        candidates: list[_RemoteNodeHealth] = []
         remaining_nodes = list(nodes)
         while True:
             if remaining_nodes:
@@ -342,7 +342,7 @@ class HttpGroupTransport:
             if not remaining_nodes and (_now() >= deadline or not _running_health_checks(nodes)):
                 return None
 
-    async def _check_health(self, node: _RemoteNode) -> None:
+    async def _check_health(self, node: _RemoteNodeHealth) -> None:
         """Send a health check to ``node``, and update its health state with the result."""
         try:
             response = None
@@ -359,12 +359,15 @@ class HttpGroupTransport:
             node.health_check_task = None
 
     async def _abort_if_hung(
-        self, node: _RemoteNode, fallback_nodes: Sequence[_RemoteNode], cancel_scope: asyncio.Timeout
+        self,
+        node: _RemoteNodeHealth,
+        fallback_nodes: Sequence[_RemoteNodeHealth],
+        cancel_scope: asyncio.Timeout,
     ) -> None:
         """Expire ``cancel_scope`` once ``node`` stops responding to health checks while another responds."""
         while True:
             await asyncio.sleep(_HEALTH_TTL_S)
-            live_node = await self._find_live_node(
+            live_node = await self._probe_for_live_node(
                 [node, *fallback_nodes], deadline=inf, stagger_s=_HEALTH_TTL_S
             )
             if live_node is not None and live_node is not node:
@@ -401,7 +404,7 @@ class _HttpGroupRpcChannel:
         return msgpack.unpackb(await response.read(deadline), strict_map_key=False)
 
 
-def _running_health_checks(nodes: Iterable[_RemoteNode]) -> list[asyncio.Task[None]]:
+def _running_health_checks(nodes: Iterable[_RemoteNodeHealth]) -> list[asyncio.Task[None]]:
     return [node.health_check_task for node in nodes if node.health_check_task is not None]
 
 
@@ -420,7 +423,7 @@ def _with_time_limits(request: ForwardedRequest, remaining_s: float) -> Forwarde
 
 
 async def _to_group_response(
-    node: _RemoteNode, request: ForwardedRequest, response: StreamingResponse
+    node: _RemoteNodeHealth, request: ForwardedRequest, response: StreamingResponse
 ) -> GroupHttpResponse:
     """Wrap ``response``. A raftkv error is read and parsed, and any other body is streamed to the caller."""
     status = response.status
@@ -463,7 +466,7 @@ def _parse_responder_identity(headers: Mapping[str, str]) -> GroupIdentity | Non
 
 
 async def _stream_body(
-    node: _RemoteNode, request: ForwardedRequest, response: StreamingResponse
+    node: _RemoteNodeHealth, request: ForwardedRequest, response: StreamingResponse
 ) -> AsyncIterator[bytes]:
     try:
         async for chunk in response.chunks:

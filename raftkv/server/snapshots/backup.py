@@ -17,7 +17,7 @@ from raftkv.server.snapshots.throttle import EventLoopThrottle
 from raftkv.state_machine.engine.custom_machine import CompositeMachine, CustomMachineError
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.snapshot import StateExporter
-from raftkv.storage.segment import FileOwner
+from raftkv.storage.segment import OwningNode
 from raftkv.storage.snapshot import SnapshotEncoder
 
 # These limits keep an excerpt to a few milliseconds of work.
@@ -41,7 +41,7 @@ class BackupStream(Iterator[bytes]):
     """
 
     def __init__(
-        self, owner: FileOwner, meta: SnapshotMeta, exporter: StateExporter, encoded_membership: bytes = b""
+        self, owner: OwningNode, meta: SnapshotMeta, exporter: StateExporter, encoded_membership: bytes = b""
     ) -> None:
         self.name = f"raftkv-{owner.cluster_id}-{exporter.revision}.snap"
         self.revision = exporter.revision
@@ -67,7 +67,7 @@ class BackupStream(Iterator[bytes]):
         self._chunks.close()
 
 
-def create_backup_stream(owner: FileOwner, replica: Replica, machine: KvMachine) -> BackupStream:
+def create_backup_stream(owner: OwningNode, replica: Replica, machine: KvMachine) -> BackupStream:
     """Start a backup of the current state of ``machine``, the state machine of ``replica``.
 
     Raises:

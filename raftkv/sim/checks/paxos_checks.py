@@ -73,7 +73,7 @@ class PaxosChecker:
         )
         self._world.probes["slot accepted"] += 1
 
-    def check_commit(
+    def check_and_record_commit(
         self,
         leader: NodeId,
         ballot: Term,

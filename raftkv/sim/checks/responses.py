@@ -76,7 +76,10 @@ class ResponseChecker:
         reference.model.on_lease_expired = self._on_lease_expired
 
     def check(self, request: GeneratedCommand, result: Any) -> int:
-        """Check a response, and return its revision (0 if it has none). Raises ``InvariantViolation``."""
+        """Check a response, and return its revision (0 if it has none). Raises ``InvariantViolation``.
+
+        Also records granted leases and the first result for each idempotency key.
+        """
         if isinstance(result, RejectedResult) and result.reason is RejectionCode.IDEMPOTENCY_KEY_RELEASED:
             # A client releases an idempotency key when it stops retrying. Only a delayed duplicate of its
             # request can arrive after that.

@@ -9,6 +9,7 @@ The frequent checks are incremental: their cost depends on what has changed, not
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping, Sequence
+from typing import NamedTuple
 
 from raftkv.consensus import messages
 from raftkv.consensus.invariants import (
@@ -45,6 +46,13 @@ from raftkv.storage.identity import NodeIdentity
 PROMISE_MESSAGES = messages.AppendEntriesReply | messages.RequestVote | messages.RequestVoteReply
 
 _NO_BYTE_LIMIT = 1 << 62
+
+
+class _ObservedTransfer(NamedTuple):
+    """A leadership transfer, and the leader's last log index when it was last checked."""
+
+    transfer: LeaderTransfer
+    last_index: Index
 
 
 class SafetyChecker:
@@ -88,7 +96,7 @@ class SafetyChecker:
         self._commit_indexes: dict[NodeId, Index] = {}
         self._log_boundaries: dict[NodeId, SnapshotMeta] = {}  # The entry just before the log's first.
         self._memberships: dict[NodeId, Membership] = {}
-        self._transfers: dict[NodeId, tuple[LeaderTransfer, Index]] = {}  # With the leader's last log index.
+        self._transfers: dict[NodeId, _ObservedTransfer] = {}
 
     @property
     def election_count(self) -> int:
@@ -129,7 +137,9 @@ class SafetyChecker:
                         f"identity: {name} is admitted with a disk other than its registered disk"
                     )
 
-    def check_restart(self, name: NodeId, startup: StartupState, snapshot: SnapshotMeta | None) -> None:
+    def check_and_record_restart(
+        self, name: NodeId, startup: StartupState, snapshot: SnapshotMeta | None
+    ) -> None:
         """Check that a node has recovered all durable state, plus at most its unsynced writes.
 
         The recovered state then becomes the node's ``ExpectedDiskState``. ``snapshot`` is the snapshot from
@@ -175,7 +185,7 @@ class SafetyChecker:
         return [*self.committed[:boundary_index], *log.slice(Index(boundary_index + 1), _NO_BYTE_LIMIT)]
 
     def check_repair(self, name: NodeId, startup: StartupState) -> None:
-        """Check a startup that has detected corruption. Called before ``check_restart``.
+        """Check a startup that has detected corruption. Called before ``check_and_record_restart``.
 
         A node that has lost data must have moved to a later term, because it may have forgotten a vote. It
         must also know where its log used to end: if it had 9 entries and recovers 6, it must remember that
@@ -225,7 +235,7 @@ class SafetyChecker:
                 [self._expected_disks[voter].get_log_for_majority_check(last_committed) for voter in voters],
             )
 
-    def check_loop_iteration(self, node: ConsensusNode, ready: Ready) -> None:
+    def check_and_record_loop_iteration(self, node: ConsensusNode, ready: Ready) -> None:
         """Check the invariants after one iteration of the node's main loop, whose output is ``ready``."""
         name = node.node_id
         role = node.role
@@ -235,18 +245,20 @@ class SafetyChecker:
             check_election_safety(self._leaders_by_term, name, node.current_term)
             if node.current_term not in self._leaders_by_term:
                 self._record_and_check_election(node, role)
-        self._check_log_compaction(node, ready)
+        self._check_and_record_log_compaction(node, ready)
         if ready.write is not None and ready.write.entries:
-            self._check_log_matching(node, ready.write.entries)
+            self._record_entries_and_check_log_matching(node, ready.write.entries)
             highest_commit = max(len(self.committed), node.commit_index)
             check_membership_changes(node, ready.write.entries, highest_commit, self.force_promoted_nodes)
         self._record_and_check_commits(node)
         self._memberships[name] = node.membership
-        self._check_leadership_transfer(node, role.transfer if isinstance(role, Leader) else None, ready)
+        self._check_and_record_leadership_transfer(
+            node, role.transfer if isinstance(role, Leader) else None, ready
+        )
         for entry in ready.committed:
             self._check_matches_committed_entry(entry, f"state machine safety: {name} applies")
 
-    def _check_log_compaction(self, node: ConsensusNode, ready: Ready) -> None:
+    def _check_and_record_log_compaction(self, node: ConsensusNode, ready: Ready) -> None:
         """Check that a node installs only a snapshot that it needs, and compacts only up to a snapshot."""
         name = node.node_id
         boundary = node.log.boundary
@@ -300,7 +312,7 @@ class SafetyChecker:
         check_leader_completeness(node.log, required_entries)
         self.on_election(name)
 
-    def _check_leadership_transfer(
+    def _check_and_record_leadership_transfer(
         self, node: ConsensusNode, transfer: LeaderTransfer | None, ready: Ready
     ) -> None:
         """Check a leadership transfer (section 3.10 of the Raft thesis).
@@ -313,10 +325,10 @@ class SafetyChecker:
             self._transfers.pop(name, None)
         else:
             # One transfer may end and the next begin in the same iteration, with new entries in between.
-            previous_transfer, previous_last_index = self._transfers.get(name, (None, last_index))
-            if previous_transfer is transfer and previous_last_index != last_index:
+            previous = self._transfers.get(name)
+            if previous is not None and previous.transfer is transfer and previous.last_index != last_index:
                 raise InvariantViolation(f"transfer: {name} appends {last_index} during a transfer")
-            self._transfers[name] = transfer, last_index
+            self._transfers[name] = _ObservedTransfer(transfer, last_index)
         for envelope in ready.messages:
             if isinstance(envelope.message, messages.TimeoutNow):
                 self._timeout_now_targets.setdefault(envelope.term, set()).add(envelope.receiver)
@@ -335,7 +347,7 @@ class SafetyChecker:
         if self._leaders_by_term.get(term) != leader:
             raise InvariantViolation(f"transfer: {leader} was never the leader of term {term}")
 
-    def _check_log_matching(self, node: ConsensusNode, entries: Sequence[Entry]) -> None:
+    def _record_entries_and_check_log_matching(self, node: ConsensusNode, entries: Sequence[Entry]) -> None:
         """Check that an (index, term) pair always identifies the same entry and the same predecessor.
 
         Log matching follows by induction.
@@ -395,7 +407,7 @@ class SafetyChecker:
         self._voter_sets = self._memberships.get(name, node.membership).voter_sets
         if isinstance(node.role, Leader):
             durable_entries = self._expected_disks[name].entries
-            self._paxos_checker.check_commit(
+            self._paxos_checker.check_and_record_commit(
                 name, node.current_term, new_commit, durable_entries, self._voter_sets
             )
         self._check_committed_entries_durable()

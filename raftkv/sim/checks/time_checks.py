@@ -118,7 +118,9 @@ class ClusterTimeChecker:
                     self._last_voter_heartbeats.get(candidacy, _NO_HEARTBEAT), voter_heartbeat
                 )
 
-    def check_leader_time(self, leader: ServerClockView, node: ConsensusNode, role: Leader) -> None:
+    def check_and_record_leader_time(
+        self, leader: ServerClockView, node: ConsensusNode, role: Leader
+    ) -> None:
         """Check that the leader's cluster time hasn't advanced too far since its baseline was recorded.
 
         ``node`` and ``role`` are the leader's consensus state. Must be called whenever the leader may have
@@ -149,7 +151,7 @@ class ClusterTimeChecker:
         has_committed = current.commit_index > baseline.commit_index
         if has_committed:
             fastest_clock_ms = leader.to_world_ms(clock_ms) * self._max_clock_rate
-            self._check_cluster_time_rate(node, offset_ms=cluster_time_ms - fastest_clock_ms)
+            self._check_time_rate_and_record_offset(node, offset_ms=cluster_time_ms - fastest_clock_ms)
 
         # An idle leader has nothing to commit, but a confirmation by a quorum proves that it could.
         was_idle = baseline.commit_index == baseline.last_index
@@ -172,7 +174,7 @@ class ClusterTimeChecker:
         if time_ms < latest_ms:
             raise InvariantViolation(f"cluster time: {name} begins at {time_ms} ms, before {latest_ms} ms")
 
-    def _check_cluster_time_rate(self, node: ConsensusNode, offset_ms: float) -> None:
+    def _check_time_rate_and_record_offset(self, node: ConsensusNode, offset_ms: float) -> None:
         """Check, at a commit, that cluster time hasn't run faster than a real clock.
 
         ``offset_ms`` is cluster time minus the fastest possible clock, so it must never grow. For example, if

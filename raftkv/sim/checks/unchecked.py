@@ -16,7 +16,7 @@ def _noop(*args: object, **options: object) -> None:
 
 class NullSafetyChecker(SafetyChecker):
     record_and_check_identity = _noop
-    check_restart = _noop
+    check_and_record_restart = _noop
     check_repair = _noop
     check_sent_messages = _noop
     check_durability_after_log_rewrite = _noop
@@ -28,6 +28,6 @@ class NullSafetyChecker(SafetyChecker):
 
 
 class NullReferenceModelChecker(ReferenceModelChecker):
-    check_batch_results = _noop
+    check_and_record_batch_results = _noop
     check_machine = _noop
     check_snapshot = _noop

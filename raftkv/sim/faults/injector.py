@@ -10,10 +10,11 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
 from raftkv.consensus.types import NodeId
-from raftkv.sim.node.context import ClusterContext
+from raftkv.sim.node.context import SimClusterContext
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.files import TornWriteMode
 from raftkv.sim.world.network import Link
+from raftkv.sim.world.world import NO_PARTICULAR_NODE
 
 # How often a restart is hit by a power cut, and within how many file system calls.
 _STARTUP_POWER_CUT_PROBABILITY = 0.05
@@ -31,7 +32,7 @@ def format_links(links: Iterable[Link]) -> str:
 class FaultInjector:
     """Access to a simulated cluster, with the operations from which faults are composed."""
 
-    def __init__(self, context: ClusterContext, servers_by_name: Mapping[NodeId, SimServer]) -> None:
+    def __init__(self, context: SimClusterContext, servers_by_name: Mapping[NodeId, SimServer]) -> None:
         self.world = context.world
 
         # The scheduler swaps in a fault's own random generator while it injects that fault.
@@ -138,8 +139,7 @@ class FaultInjector:
         A random subset of the receivers is notified of the broken connection.
         """
         cut_links = self.network.cut_links(links)
-        # The empty name marks an event that concerns no particular node.
-        self.world.record_timeline_event("", f"cut {format_links(cut_links)}")
+        self.world.record_timeline_event(NO_PARTICULAR_NODE, f"cut {format_links(cut_links)}")
         notify_probability = self.random.choice((0.0, 0.5, 1.0))
         for sender, receiver in cut_links:
             if self.random.random() < notify_probability:
@@ -148,5 +148,5 @@ class FaultInjector:
         return bool(cut_links)
 
     def heal_links(self, links: list[Link]) -> None:
-        self.world.record_timeline_event("", f"heal {format_links(links)}")
+        self.world.record_timeline_event(NO_PARTICULAR_NODE, f"heal {format_links(links)}")
         self.network.heal_links(links)

@@ -15,6 +15,7 @@ from raftkv.consensus.types import AddLearner, Membership
 from raftkv.sim.faults.injector import FaultInjector, FaultNotApplicable, format_links
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.workloads.clients import ONE_SHOT_CLIENT, KeyValueWorkload
+from raftkv.sim.world.world import NO_PARTICULAR_NODE
 
 READS_PER_PARTITION = 12
 
@@ -59,7 +60,7 @@ class MinorityReadFaults:
             for sender, receiver in self._network.links
             if (sender in minority) != (receiver in minority)
         )
-        self._world.record_timeline_event("", f"cut {format_links(cut_links)}")
+        self._world.record_timeline_event(NO_PARTICULAR_NODE, f"cut {format_links(cut_links)}")
         # A stale read is only possible until CheckQuorum makes the old leader step down. To get a new leader
         # before that, let the majority see its connections to the old one break.
         for name in self._injector.server_names:

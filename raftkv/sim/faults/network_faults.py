@@ -10,6 +10,8 @@ from raftkv.sim.faults.injector import FaultInjector, FaultNotApplicable
 from raftkv.sim.faults.swarm import min_bandwidth_bytes_per_ms
 from raftkv.sim.world.network import Link
 
+_NO_BANDWIDTH_LIMIT = 0.0
+
 
 class NetworkFaults:
     """Faults on links. A link is a (sender, receiver) pair, so each direction can fail separately."""
@@ -111,7 +113,6 @@ class NetworkFaults:
         bytes_per_ms = min_bandwidth_bytes_per_ms(self._plan.limits, self._plan.timing) / slowdown
         self._world.trace(f"links of {name if is_single_node else 'all'} carry {bytes_per_ms:.3f} bytes/ms")
         self._network.limit_bandwidth(links, bytes_per_ms)
-        # A limit of 0 means unlimited.
-        self._injector.call_after_outage(partial(self._network.limit_bandwidth, links, 0.0))
+        self._injector.call_after_outage(partial(self._network.limit_bandwidth, links, _NO_BANDWIDTH_LIMIT))
         if not links:
             raise FaultNotApplicable

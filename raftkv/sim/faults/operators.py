@@ -19,7 +19,7 @@ from raftkv.consensus.types import (
     RemoveMember,
     UpdateAddress,
 )
-from raftkv.sim.node.context import ClusterContext
+from raftkv.sim.node.context import SimClusterContext
 from raftkv.sim.node.server import SimServer
 
 POLL_INTERVAL_MS = 10.0
@@ -53,7 +53,7 @@ class MemberReplacer:
     through both phases, until the server is a voter again.
     """
 
-    def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
+    def __init__(self, context: SimClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
         self._safety_checker = context.safety_checker
         self._servers = servers
         self._world = context.world

@@ -24,17 +24,18 @@ from raftkv.sim.faults.minority_reads import MinorityReadFaults
 from raftkv.sim.faults.network_faults import NetworkFaults
 from raftkv.sim.faults.operators import MemberReplacer
 from raftkv.sim.faults.process_faults import ProcessFaults
-from raftkv.sim.node.context import ClusterContext
+from raftkv.sim.node.context import SimClusterContext
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.workloads.clients import KeyValueWorkload
 from raftkv.sim.world.plan import ScheduledFault
+from raftkv.sim.world.world import NO_PARTICULAR_NODE
 
 
 class FaultScheduler:
     """The owner of a cluster's fault classes. Dispatches faults by name, and restarts exited processes."""
 
     def __init__(
-        self, context: ClusterContext, servers: Mapping[NodeId, SimServer], clients: KeyValueWorkload
+        self, context: SimClusterContext, servers: Mapping[NodeId, SimServer], clients: KeyValueWorkload
     ) -> None:
         self._world = context.world
         injector = self._injector = FaultInjector(context, servers)
@@ -68,7 +69,7 @@ class FaultScheduler:
         if self._injector.is_stopped:
             return
         self.attempted_faults += (fault,)
-        self._world.record_timeline_event("", f"fault {fault.number} {fault.kind}")
+        self._world.record_timeline_event(NO_PARTICULAR_NODE, f"fault {fault.number} {fault.kind}")
         # Each fault has its own seed, so that omitting one doesn't change the random numbers with which the
         # others start.
         self._injector.random = Random(fault.seed)

@@ -277,7 +277,8 @@ class HistoryModel:
         """
         versions = self.get_or_create_versions(key)
         matched = [
-            self._find_and_check_listed_version(member, key, reported, requested_at_ms) for reported in listed
+            self._check_and_record_listed_version(member, key, reported, requested_at_ms)
+            for reported in listed
         ]
         if any(version.is_restored for version in versions):
             # After a restore, the key's versions no longer form a single sequence.
@@ -297,7 +298,7 @@ class HistoryModel:
                 f"history: {member} lists {listed_revisions} for {key!r}, of {all_revisions}"
             )
 
-    def _find_and_check_listed_version(
+    def _check_and_record_listed_version(
         self, member: str, key: bytes, reported: KeyVersionRecord, requested_at_ms: float
     ) -> KeyVersionRecord:
         """Check one ``reported`` version, and return the model's version with the same revision and value.

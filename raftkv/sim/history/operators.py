@@ -17,6 +17,7 @@ from raftkv.errors import RaftkvError
 from raftkv.sim.history.clients import HistoryCheckingClient
 from raftkv.sim.history.groups import HistoryGroupRegistry
 from raftkv.sim.history.workload import LONG_LIVED_KEYS, HistoryWorkload
+from raftkv.sim.world.world import NO_PARTICULAR_NODE
 from raftkv.state_machine.commands.operations import Delete, Put, Txn
 from raftkv.state_machine.store.ring import shard_of_key
 
@@ -135,7 +136,7 @@ class OperatorWorkload:
         old_group = self._live_groups[name]
         backup = old_group.take_backup()
         await self._sleep_randomly(max_fraction=0.15)
-        self._world.record_timeline_event("", f"{name} is restored")
+        self._world.record_timeline_event(NO_PARTICULAR_NODE, f"{name} is restored")
         clusters.destroy_group(old_group)
         new_group = self._live_groups[name] = clusters.add_group(name, backup)
         new_group.start()

@@ -13,7 +13,7 @@ from typing import cast
 
 from raftkv.config import Address, Config, Consensus
 from raftkv.consensus.types import Entry, HardState, Index, NodeId, Term
-from raftkv.server.bootstrap.rules import InitialMember, build_initial_cluster_state
+from raftkv.server.bootstrap.rules import InitialMemberMessage, build_initial_cluster_state
 from raftkv.sim.world.durable import ExpectedDiskState
 from raftkv.sim.world.files import SimFileSystem
 from raftkv.sim.world.plan import SimulationPlan
@@ -92,7 +92,7 @@ def bootstrap_cluster(
     }
     voters = plan.membership.voters
     initial_members = [
-        InitialMember(
+        InitialMemberMessage(
             node=name,
             directory_id=identities[name].directory,
             address=f"{name}:{_PEER_PORT}",

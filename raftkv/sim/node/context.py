@@ -15,7 +15,7 @@ from raftkv.sim.world.world import SimWorld
 
 
 @dataclass(slots=True)
-class ClusterContext:
+class SimClusterContext:
     """A cluster's shared objects, and hooks that servers call so that faults can hit at the worst time."""
 
     world: SimWorld

@@ -15,13 +15,13 @@ import msgspec
 from raftkv.consensus.types import NodeId
 from raftkv.server.bootstrap.initial_members import BootstrapParticipant
 from raftkv.sim.node.checked_node import CheckedNode
-from raftkv.sim.node.host import SimHost
+from raftkv.sim.node.host import SimServerProtocol
 from raftkv.sim.node.peers import ReplyCallback, SimPeerTransport, call_peer
 
 DISCOVERY_TIMEOUT_S = 2.0
 
 
-class DiscoveryHost(SimHost, Protocol):
+class DiscoveryServerProtocol(SimServerProtocol, Protocol):
     """The subset of ``SimServer`` that discovery uses."""
 
     is_up: bool
@@ -31,13 +31,13 @@ class DiscoveryHost(SimHost, Protocol):
     node: CheckedNode | None
 
     @property
-    def servers(self) -> Mapping[NodeId, DiscoveryHost]: ...
+    def servers(self) -> Mapping[NodeId, DiscoveryServerProtocol]: ...
 
 
 class SimDiscovery:
     """Sends and serves one server's discovery queries over the simulated network."""
 
-    def __init__(self, server: DiscoveryHost) -> None:
+    def __init__(self, server: DiscoveryServerProtocol) -> None:
         self._server = server
 
     @asynccontextmanager
@@ -55,7 +55,9 @@ class SimDiscovery:
     async def fetch_cluster_info(self, url: str) -> bytes:
         return await self._send_query(url.removeprefix("http://"), _handle_cluster_query)
 
-    async def _send_query(self, address: str, handler: Callable[[DiscoveryHost], bytes | None]) -> bytes:
+    async def _send_query(
+        self, address: str, handler: Callable[[DiscoveryServerProtocol], bytes | None]
+    ) -> bytes:
         """Run ``handler`` on the server at ``address``, and return its response.
 
         A handler returns None to simulate HTTP 503, which raises ``ValueError`` here.
@@ -77,7 +79,7 @@ class SimDiscovery:
         return response
 
 
-def _handle_bootstrap_query(server: DiscoveryHost, request: bytes) -> bytes | None:
+def _handle_bootstrap_query(server: DiscoveryServerProtocol, request: bytes) -> bytes | None:
     """Return the response to an initial member's query at the peer port, or None if unavailable."""
     if server.bootstrap is not None:
         return server.bootstrap.handle_bootstrap_request(request)
@@ -88,7 +90,7 @@ def _handle_bootstrap_query(server: DiscoveryHost, request: bytes) -> bytes | No
     )
 
 
-def _handle_cluster_query(server: DiscoveryHost) -> bytes | None:
+def _handle_cluster_query(server: DiscoveryServerProtocol) -> bytes | None:
     """Return the part of ``GET /v1/cluster`` that joining nodes need, or None if unavailable."""
     if server.node is None:
         return None

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from raftkv.consensus.types import NodeId
 from raftkv.sim.node.archive import SimArchiveStorage
-from raftkv.sim.node.context import ClusterContext
+from raftkv.sim.node.context import SimClusterContext
 from raftkv.sim.world.durable import ExpectedDiskState
 from raftkv.sim.world.files import SimFileSystem
 from raftkv.sim.world.loop import VirtualLoop
@@ -51,11 +51,11 @@ class FsyncGate:
         self._blocked_calls.clear()
 
 
-class SimHost(Protocol):
+class SimServerProtocol(Protocol):
     """The subset of ``SimServer`` that all components of a simulated process use."""
 
     name: NodeId
-    context: ClusterContext
+    context: SimClusterContext
     files: SimFileSystem
     archive: SimArchiveStorage
 

@@ -11,19 +11,26 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
-from raftkv.sim.node.host import THREAD_WAKEUP_MS, SimHost
+from raftkv.sim.node.host import THREAD_WAKEUP_MS, SimServerProtocol
 from raftkv.sim.world.loop import resolve_future
 from raftkv.sim.world.world import Callback
 
 T = TypeVar("T")
 
 
+class _QueuedIoCall(NamedTuple):
+    """A call that waits for the thread."""
+
+    call: Callable[[], Any]
+    future: asyncio.Future[Any] | None  # None if nobody waits for the result.
+
+
 class SimIoThread:
     """A simulated worker thread that runs calls sequentially. Each call takes as long as its fsyncs."""
 
-    def __init__(self, host: SimHost, name: str) -> None:
+    def __init__(self, host: SimServerProtocol, name: str) -> None:
         """``name`` is the real thread's name, such as "raftkv-snapshot-reader"."""
         self._host = host
         self._loop = host.loop
@@ -31,8 +38,7 @@ class SimIoThread:
         self._writes_snapshots = name == "raftkv-snapshots"
         self._uses_history_archive = "archive" in name
         self._may_trigger_snapshot_faults = "data-dir" not in name
-        # Each call with the future for its result, or with None if nobody waits for it.
-        self._queue: deque[tuple[Callable[[], Any], asyncio.Future[Any] | None]] = deque()
+        self._queue: deque[_QueuedIoCall] = deque()
         self._is_busy = False
 
     async def run(self, call: Callable[[], T]) -> T:
@@ -48,7 +54,7 @@ class SimIoThread:
         pass
 
     def _enqueue(self, call: Callable[[], Any], future: asyncio.Future[Any] | None) -> None:
-        self._queue.append((call, future))
+        self._queue.append(_QueuedIoCall(call, future))
         if not self._is_busy:
             self._is_busy = True
             extra_delay_ms = self._host.archive.wakeup_delay_ms if self._uses_history_archive else 0.0

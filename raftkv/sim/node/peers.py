@@ -27,7 +27,7 @@ from raftkv.consensus.messages import Envelope
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.types import Incarnation, InvariantViolation, NodeId
 from raftkv.replica.interfaces import PeerView
-from raftkv.sim.node.host import SimHost
+from raftkv.sim.node.host import SimServerProtocol
 from raftkv.sim.world.loop import resolve_future
 from raftkv.transport.events import IncomingSnapshot, PeerCallbacks
 from raftkv.transport.hello import CloseCode
@@ -55,7 +55,7 @@ ReplyCallback = Callable[..., None]
 """Sends the response to a ``call_peer``. Called as ``reply(result)`` or ``reply(None, error)``."""
 
 
-class PeerNetworkHost(SimHost, Protocol):
+class PeerTransportServerProtocol(SimServerProtocol, Protocol):
     """The subset of ``SimServer`` that ``SimPeerTransport`` uses."""
 
     # The number of processes that the server has started, which identifies its current process.
@@ -68,7 +68,7 @@ class PeerNetworkHost(SimHost, Protocol):
     has_detectably_replaced_disk: bool
 
     @property
-    def servers(self) -> Mapping[NodeId, PeerNetworkHost]: ...
+    def servers(self) -> Mapping[NodeId, PeerTransportServerProtocol]: ...
 
     def receive_status(self, sender: NodeId, status: Mapping[str, Any]) -> None: ...
 
@@ -84,7 +84,7 @@ class _ConnectionId(NamedTuple):
 class _SnapshotTransferState:
     """The state of one snapshot transfer, shared by the sender and the receiver."""
 
-    sender: PeerNetworkHost
+    sender: PeerTransportServerProtocol
     offer: SnapshotOffer
 
     # The link's connection number when the transfer started.
@@ -102,7 +102,7 @@ class _SnapshotTransferState:
 
 
 async def call_peer(
-    server: SimHost,
+    server: SimServerProtocol,
     peer: NodeId,
     on_arrival: Callable[[ReplyCallback], None],
     timeout_s: float,
@@ -141,7 +141,9 @@ async def call_peer(
 class SimPeerTransport:
     """One process's connections to its peers. Implements ``server.environment.PeerTransport``."""
 
-    def __init__(self, server: PeerNetworkHost, local_hello: Hello, callbacks: PeerCallbacks) -> None:
+    def __init__(
+        self, server: PeerTransportServerProtocol, local_hello: Hello, callbacks: PeerCallbacks
+    ) -> None:
         self.server = server
         self._context = server.context
         self.callbacks = callbacks

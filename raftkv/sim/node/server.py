@@ -33,7 +33,7 @@ from raftkv.server.service import NodeService
 from raftkv.sim.node.archive import SimArchiveStorage
 from raftkv.sim.node.bootstrap import DATA_DIRECTORY, build_node_config
 from raftkv.sim.node.checked_node import BAD_DISK_EXIT_CODES, CheckedNode, ObservedKvMachine
-from raftkv.sim.node.context import ClusterContext
+from raftkv.sim.node.context import SimClusterContext
 from raftkv.sim.node.discovery import SimDiscovery
 from raftkv.sim.node.disk import SimLogWriter
 from raftkv.sim.node.host import FsyncGate
@@ -89,7 +89,7 @@ class SimServer:
     def __init__(
         self,
         name: NodeId,
-        context: ClusterContext,
+        context: SimClusterContext,
         simulation: ProcessSetupHooks,
         servers: Mapping[NodeId, SimServer],
         expected_disk: ExpectedDiskState,
@@ -292,7 +292,7 @@ class SimServer:
         self.expected_disk.record_successful_startup(
             self.files.list_directory(DATA_DIRECTORY), corrupt_files, snapshot
         )
-        self.context.safety_checker.check_restart(self.name, startup, snapshot)
+        self.context.safety_checker.check_and_record_restart(self.name, startup, snapshot)
         self.context.time_checker.on_node_started(self.name)
         self._applied_batch_count = self.context.safety_checker.batch_count_at_index[
             startup.last_applied.index
@@ -546,7 +546,9 @@ class SimServer:
                 self.context.world.probes["duplicate batch dropped"] += 1
             elif any(type(result) is PostponedResult for result in applied.results):
                 self.context.world.probes["command postponed"] += 1
-        self.context.reference_checker.check_batch_results(self._applied_batch_count, time_ms, data, applied)
+        self.context.reference_checker.check_and_record_batch_results(
+            self._applied_batch_count, time_ms, data, applied
+        )
         self._applied_batch_count += 1
 
     def on_snapshot_installed(self, meta: SnapshotMeta) -> None:
@@ -569,9 +571,14 @@ class SimServer:
                 f"{self.name} has applied {self._applied_batch_count} of {batch_count} batches"
             )
         if self.node.replica.has_partly_applied_entry:
-            time_ms, batch_data, is_first_occurrence = self.machine.current_batch
-            reference.ensure_batch_replayed(batch_count, time_ms, batch_data, is_first_occurrence)
-            reference.check_no_partial_command_visible(self.name, batch_count, self.machine)
+            machine = self.machine
+            reference.ensure_batch_replayed(
+                batch_count,
+                machine.current_batch_time_ms,
+                machine.current_batch_data,
+                machine.is_current_batch_new,
+            )
+            reference.check_no_partial_command_visible(self.name, batch_count, machine)
             # Give the fault injector a chance to interrupt the half-applied entry.
             self.context.on_entry_partly_applied(self.name)
             return

@@ -24,6 +24,7 @@ from raftkv.client.recipes import lifecycle
 from raftkv.client.recipes.locks import BaseLock
 from raftkv.client.recipes.partitions import AsyncPartitions
 from raftkv.errors import Outcome, RaftkvError
+from raftkv.sim.programs.faults import ProgramWrite
 from raftkv.sim.programs.formatting import format_call, format_error_suffix, format_result_suffix, short_repr
 from raftkv.sim.programs.host import HostLoop, ProgramLoop
 from raftkv.sim.programs.run import get_program_run
@@ -153,7 +154,7 @@ async def _observe_request(
     # A method counts as a write if it takes an idempotency key, or is ``delete_prefix``, which takes none.
     is_write = "idempotency_key" in _cached_signature(original).parameters or method_name == "delete_prefix"
     if is_write:
-        run.writes_in_flight[recorded_call] = process_loop, call_text
+        run.writes_in_flight[recorded_call] = ProgramWrite(process_loop, call_text)
     try:
         result = await request_coroutine
     except BaseException as error:

@@ -20,7 +20,7 @@ from raftkv.errors import RaftkvError
 from raftkv.server.environment import FrontEnd, TaskIntervals
 from raftkv.server.os_environment import build_api_limits
 from raftkv.server.runtime import NodeRuntime
-from raftkv.sim.node.checked_node import CheckedNode, CheckedNodeHost
+from raftkv.sim.node.checked_node import CheckedNode, CheckedNodeServerProtocol
 from raftkv.sim.node.server import SimServer, StubFrontEnd
 from raftkv.sim.programs.host import HostLoop, HostLoopOwner
 from raftkv.sim.run import Simulation
@@ -55,7 +55,7 @@ class _UncheckedNode(CheckedNode):
     replica_class = NodeRuntime.replica_class
     _on_envelopes = NodeRuntime._on_envelopes
 
-    def attach_to_server(self, server: CheckedNodeHost) -> None:
+    def attach_to_server(self, server: CheckedNodeServerProtocol) -> None:
         """Connect the node to its server and cluster, without enabling any checks."""
         assert isinstance(server, SimServer)
         cluster = server.simulation
@@ -63,7 +63,7 @@ class _UncheckedNode(CheckedNode):
         self._server = server
         self._context = server.context
         self.replica = self._replica
-        self._report_applied: Callable[[CheckedNodeHost, Entry], None] = cluster.on_entry_applied
+        self._report_applied: Callable[[CheckedNodeServerProtocol, Entry], None] = cluster.on_entry_applied
 
     def _on_ready_processed(self, ready: Ready) -> None:
         """Report the last of the entries that the node has just applied."""
@@ -104,7 +104,7 @@ class ProgramClusterSimulation(Simulation):
             (server for server in self.servers.values() if server.is_leader and server.accepts_requests), None
         )
 
-    def on_entry_applied(self, server: CheckedNodeHost, entry: Entry) -> None:
+    def on_entry_applied(self, server: CheckedNodeServerProtocol, entry: Entry) -> None:
         """Record that ``server`` has applied ``entry``. Called before the server responds to any client."""
         if entry.index > self._last_applied_index:
             is_first_election = self._last_applied_term == 0

@@ -91,6 +91,13 @@ _PROXY_DESCRIPTIONS: dict[ProxyIdleAction, str] = {
 _NO_HOST = ""
 
 
+class ProgramWrite(NamedTuple):
+    """A write whose response a process is waiting for."""
+
+    process_loop: ProgramLoop
+    call_text: str
+
+
 class _TriggerOccurrence(NamedTuple):
     """The nth occurrence of a trigger. For example, ("step", 3) is the third step that any process takes.
 
@@ -121,8 +128,7 @@ class ProgramRunProtocol(Protocol):
     sockets: SocketNetwork
     cluster: ProgramClusterSimulation
     processes: dict[str, SimProcess]
-    # In-flight writes: call -> (the calling process's loop, the call's description).
-    writes_in_flight: dict[RecordedClientCall, tuple[ProgramLoop, str]]
+    writes_in_flight: dict[RecordedClientCall, ProgramWrite]
 
 
 class ProgramFaultInjector:

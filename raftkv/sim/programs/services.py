@@ -52,7 +52,7 @@ class ServiceProxy:
         path = self._service_path
         # A synchronous ``sim.always`` or ``sim.eventually`` check can't await, so it bypasses the network.
         if get_program_run(loop).conditions.is_calling_condition:
-            return _get_result_without_suspending(path, self.__wrapped__(*args, **kwargs))
+            return _finish_call_without_suspending(path, self.__wrapped__(*args, **kwargs))
         coroutine: Any = _call_service(
             loop, path, self.__wrapped__, _copy_payload(args), _copy_payload(kwargs)
         )
@@ -95,7 +95,7 @@ def _copy_payload(value: Any) -> Any:
         return value
 
 
-def _get_result_without_suspending(path: str, result: Any) -> Any:
+def _finish_call_without_suspending(path: str, result: Any) -> Any:
     """Return a call's result for a synchronous check. Raise TypeError if the call would suspend."""
     if not inspect.iscoroutine(result):
         return result

@@ -157,7 +157,7 @@ class ReplicaAgreementChecker(ReferenceModelChecker):
     def _summarize_state(self, machine: KvMachine) -> tuple[int, int, int]:
         return machine.store.revision, machine.checksum, machine.time_ms
 
-    def check_batch_results(
+    def check_and_record_batch_results(
         self, batch_index: int, time_ms: int, data: bytes, apply_result: ApplyResult | None
     ) -> None:
         """Check a node's result for the batch at ``batch_index`` (counted from 0)."""
@@ -179,6 +179,7 @@ class ReplicaAgreementChecker(ReferenceModelChecker):
             )
 
     def check_snapshot(self, name: str, batch_count: int, chunks: Iterable[bytes]) -> None:
+        """Compare a snapshot with the first one after ``batch_count`` batches, or record it as the first."""
         digest = blake2b(b"".join(chunks)).digest()
         if self._snapshot_digests.setdefault(batch_count, digest) != digest:
             raise InvariantViolation(

@@ -15,6 +15,7 @@ from functools import partial
 
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
 from raftkv.sim.sharding.group_clusters import NEW_SITE, GroupBackup, SimGroup, SimGroupRegistry
+from raftkv.sim.world.world import NO_PARTICULAR_NODE
 from raftkv.state_machine.store.ring import SHARDS
 
 # The number of operator actions in a run is drawn from these.
@@ -38,7 +39,7 @@ _CLONE_COMMAND_INTERVAL_MS = 150.0
 _LIST_GROUP_PROBABILITY = 0.7
 
 
-class _Placement(Enum):
+class _RestorePlacement(Enum):
     SAME_ADDRESSES = "in place"
     NEW_ADDRESSES = "elsewhere"
     NEW_ADDRESSES_OLD_STILL_RUNNING = "beside the old one"
@@ -87,7 +88,7 @@ class RestoreWorkload:
             self._on_writes_lost(group.served_shard_flags)
 
     def _record_timeline_event(self, description: str) -> None:
-        self._world.record_timeline_event("", description)
+        self._world.record_timeline_event(NO_PARTICULAR_NODE, description)
 
     def _call_unless_stopped(self, action: Callable[[], None]) -> None:
         if not self.is_stopped:
@@ -122,18 +123,18 @@ class RestoreWorkload:
         if not restorable_names or not has_second_group:
             return
         for name in random.sample(restorable_names, random.randint(1, len(restorable_names))):
-            self._restore_group(name, random.choice(list(_Placement)))
+            self._restore_group(name, random.choice(list(_RestorePlacement)))
         self._confirm_restore_until_serving()
 
-    def _restore_group(self, name: str, placement: _Placement) -> None:
+    def _restore_group(self, name: str, placement: _RestorePlacement) -> None:
         old_group = self._clusters.live_groups[name]
         self._record_timeline_event(f"{name} is restored {placement.value}")
         self._on_writes_lost(
             old_group.served_shard_flags if old_group.is_in_sharded_store else _ALL_SHARD_FLAGS_CLEAR
         )
-        if placement is not _Placement.NEW_ADDRESSES_OLD_STILL_RUNNING:
+        if placement is not _RestorePlacement.NEW_ADDRESSES_OLD_STILL_RUNNING:
             self._clusters.destroy_group(old_group)
-        site = old_group.site if placement is _Placement.SAME_ADDRESSES else NEW_SITE
+        site = old_group.site if placement is _RestorePlacement.SAME_ADDRESSES else NEW_SITE
         new_group = self._clusters.add_group(name, self._backups[name], site)
         self._clusters.live_groups[name] = new_group
         self.unconfirmed_groups.append(new_group)

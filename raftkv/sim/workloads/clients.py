@@ -24,7 +24,7 @@ from raftkv.errors import Outcome, RaftkvError
 from raftkv.sim.checks.commands import CommandGenerator, GeneratedCommand
 from raftkv.sim.checks.reference import decode_row
 from raftkv.sim.checks.responses import ResponseChecker
-from raftkv.sim.node.context import ClusterContext
+from raftkv.sim.node.context import SimClusterContext
 from raftkv.sim.node.server import SimServer
 from raftkv.state_machine.commands.commands import IdempotentCommand, RequestCommand, SequencedCommand, encode
 from raftkv.state_machine.commands.operations import Condition, ConditionKind, Delete, Put
@@ -98,7 +98,7 @@ class ClientRequest:
 class KeyValueWorkload:
     """The clients of one cluster. Each client has at most one request in flight."""
 
-    def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
+    def __init__(self, context: SimClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
         self._context = context
         self._servers = servers
         self._world = context.world
@@ -262,7 +262,7 @@ class KeyValueWorkload:
             was_paused = server.resumed_at_ms >= request.started_at_ms
             if late_ms > MAX_LATE_MS and not was_paused:
                 raise InvariantViolation(f"answered {late_ms} ms after its timeout")
-            outcome = self._check_result(request, result)
+            outcome = self._check_and_record_result(request, result)
         except InvariantViolation as violation:
             raise InvariantViolation(f"{request} at {server.name}: {result}: {violation}") from None
         self._finish_request(request, outcome)
@@ -285,7 +285,7 @@ class KeyValueWorkload:
         if request.client != ONE_SHOT_CLIENT:
             self._schedule_next_request(request.client)
 
-    def _check_result(self, request: ClientRequest, result: object) -> str:
+    def _check_and_record_result(self, request: ClientRequest, result: object) -> str:
         """Check a result, and return the request's outcome."""
         min_revision = request.min_revision
         match result:
@@ -379,7 +379,7 @@ class KeyValueWorkload:
 class WatchWorkload:
     """A watcher that switches between nodes, and must see every uncompacted change once and in order."""
 
-    def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
+    def __init__(self, context: SimClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
         self._context = context
         self._servers = servers
         self._world = context.world

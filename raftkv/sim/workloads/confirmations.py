@@ -13,7 +13,7 @@ from math import inf
 
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import EntryKind, InvariantViolation, NodeId
-from raftkv.sim.node.context import ClusterContext
+from raftkv.sim.node.context import SimClusterContext
 from raftkv.sim.node.server import SimServer
 
 _MEAN_INTERVAL_MS = 20.0
@@ -22,7 +22,7 @@ _MEAN_INTERVAL_MS = 20.0
 class ReplicationConfirmationWorkload:
     """Requests confirmations through random nodes, and checks all nodes against the confirmed index."""
 
-    def __init__(self, context: ClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
+    def __init__(self, context: SimClusterContext, servers: Mapping[NodeId, SimServer]) -> None:
         self._context = context
         self._servers = servers
         self._world = context.world

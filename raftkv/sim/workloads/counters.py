@@ -68,8 +68,9 @@ class _CounterRequest:
     # Empty for a read.
     idempotency_key: str
 
-    # The lowest (value, revision) that the response may have: those known when the request started.
-    lower_bound: tuple[int, int]
+    # The lowest value and revision that the response may have: those known when the request started.
+    min_value: int
+    min_revision: int
     attempt_count: int = 0
     is_done: bool = False
 
@@ -138,7 +139,8 @@ class CounterWorkload:
             request = _CounterRequest(
                 counter,
                 idempotency_key="",
-                lower_bound=(counter.completed_increments, counter.highest_revision),
+                min_value=counter.completed_increments,
+                min_revision=counter.highest_revision,
             )
             self._start_request(request, client=0)
 
@@ -166,7 +168,7 @@ class CounterWorkload:
             else:
                 idempotency_key = f"{client} {sequence_number}"
         request = _CounterRequest(
-            counter, idempotency_key, lower_bound=(counter.highest_value, counter.highest_revision)
+            counter, idempotency_key, min_value=counter.highest_value, min_revision=counter.highest_revision
         )
         self._start_request(request, client)
 
@@ -229,7 +231,7 @@ class CounterWorkload:
         if request.is_done or request.counter.is_abandoned or not self._is_server_live(server):
             return
         counter = request.counter
-        min_value, min_revision = request.lower_bound
+        min_value, min_revision = request.min_value, request.min_revision
         value, revision = (result.value, result.revision) if result else (0, 0)
         verb = "increments" if request.is_increment else "reads"
         self._world.trace(f"c{client} {verb} {counter.key.decode()} at {server.name}: {value}")
@@ -245,7 +247,7 @@ class CounterWorkload:
         is_stale = value < min_value or revision < min_revision
         if is_stale or value > counter.started_increments:
             raise InvariantViolation(
-                f"{server.name} reads {value} at {revision} after {request.lower_bound}: {counter}"
+                f"{server.name} reads {value} at {revision} after ({min_value}, {min_revision}): {counter}"
             )
         if request.is_increment:
             counter.returned_values.add(value)

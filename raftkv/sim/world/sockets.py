@@ -110,7 +110,7 @@ class SocketNetwork:
         host_delay_ms = self.host_delays_ms.get(sender, 0.0) + self.host_delays_ms.get(receiver, 0.0)
         return _MIN_DELAY_MS + self.world.random.expovariate(1 / _MEAN_DELAY_MS) + host_delay_ms
 
-    def should_inject_fault(self, kind: Literal["lost", "late", "delayed"]) -> bool:
+    def roll_for_fault(self, kind: Literal["lost", "late", "delayed"]) -> bool:
         """Decide randomly whether the fault ``kind`` affects a write."""
         if self.faults is None or self.world.random.random() >= getattr(self.faults, kind):
             return False
@@ -119,7 +119,7 @@ class SocketNetwork:
 
     def draw_fault_delay_ms(self) -> float:
         """Return the extra delay that a "delayed" fault adds to a write, which is usually 0."""
-        if self.faults is None or not self.should_inject_fault("delayed"):
+        if self.faults is None or not self.roll_for_fault("delayed"):
             return 0.0
         return self.world.random.expovariate(1 / self.faults.mean_delay_ms)
 
@@ -380,10 +380,10 @@ class _SimSocket(asyncio.Transport):
             return
         if data == _EOF:
             peer.feed_eof()
-        elif self._network.should_inject_fault("lost"):
+        elif self._network.roll_for_fault("lost"):
             self._break_connection(peer, "is lost")
             peer.feed_eof()
-        elif self._network.should_inject_fault("late"):
+        elif self._network.roll_for_fault("late"):
             late_ms = world.random.uniform(0, MAX_LATE_DELIVERY_MS)
             self._break_connection(peer, f"arrives {late_ms:.0f} ms later")
             world.call_later(late_ms, partial(peer._receive, data))

@@ -20,6 +20,9 @@ Callback = Callable[[], None]
 # The number of most recent trace lines to retain. Earlier lines only contribute to the hash.
 TRACE_TAIL_LINES = 60
 
+# The node name of a timeline event that concerns no particular node.
+NO_PARTICULAR_NODE = ""
+
 
 class SimWorld:
     """The clock, random number generator, event queue, trace and timeline of one run."""

@@ -273,7 +273,7 @@ class BatchId(NamedTuple):
 
     # The id of the proposer's data directory, or its node id if the replica wasn't given a directory id.
     node: str
-    # The proposer's startup counter. Once a batch is applied, those of earlier incarnations are dropped.
+    # The proposer's incarnation. Once a batch is applied, those of earlier incarnations are dropped.
     incarnation: int
     # Starts at 1 in each incarnation.
     seq: int

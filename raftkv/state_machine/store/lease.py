@@ -206,7 +206,7 @@ class LeaseTable:
         This updates ``next_expiry_at_ms``, but doesn't remove the lease.
         """
         # The earliest (expiry time, lease id) of each index.
-        candidates = [self._find_earliest_in_main_index(time_ms)]
+        candidates = [self._reindex_and_peek_main_index(time_ms)]
         for shard, lower_bound_ms in list(self._next_expiry_at_ms_by_shard.items()):
             if lower_bound_ms > time_ms:
                 # Nothing in this shard has expired, so only the time matters.
@@ -223,7 +223,7 @@ class LeaseTable:
         self.next_expiry_at_ms, lease_id = min(candidates)
         return lease_id if self.next_expiry_at_ms <= time_ms else None
 
-    def _find_earliest_in_main_index(self, time_ms: int) -> tuple[float, int]:
+    def _reindex_and_peek_main_index(self, time_ms: int) -> tuple[float, int]:
         """Return the main index's first (expiry time, lease id), or (inf, ``_NO_LEASE``) if it is empty.
 
         A lease whose shard was shifted after it was indexed may only appear to have expired by ``time_ms``.

@@ -27,7 +27,7 @@ from raftkv.state_machine.store.history import Change, CompactedError
 from raftkv.state_machine.store.row import MAX_REVISION
 from raftkv.state_machine.store.store import Store
 
-__all__ = ["Change", "CompactedError", "PullResult", "WatchHub", "Watcher"]
+__all__ = ["Change", "CompactedError", "WatchHub", "WatchPullResult", "Watcher"]
 
 # Maximum number of changes that ``WatchHub.poll_changes`` examines individually (about a millisecond).
 _MAX_CHANGES_PER_POLL = 2_000
@@ -48,7 +48,7 @@ _KEY: Final = 1
 _WatcherSet = dict["Watcher", None]
 
 
-class PullResult(NamedTuple):
+class WatchPullResult(NamedTuple):
     """The changes of one or more whole revisions, in order, or no changes at all.
 
     ``has_more`` is true if another pull may return further changes right away.
@@ -159,7 +159,7 @@ class Watcher:
             self._own_position = first_revision - 1
         return last_revision > self._own_position and not (self.is_in_wake_queue or self.is_woken)
 
-    def pull(self, until: int = MAX_REVISION) -> PullResult:
+    def pull(self, until: int = MAX_REVISION) -> WatchPullResult:
         """Return the next changes, up to revision ``until``, and advance the position.
 
         Raises ``CompactedError`` if the changes have been compacted, or if the watcher may have missed
@@ -170,10 +170,10 @@ class Watcher:
         if self._initial_backdated_change_count != self._hub.store.backdated_change_count:
             raise CompactedError(self._hub.revision)
         if self._own_position is None:
-            return PullResult([], has_more=False)
+            return WatchPullResult([], has_more=False)
         if self._large_revision_search is not None:
             matches = self._continue_large_revision_search(self._large_revision_search, until)
-            return PullResult(matches, has_more=True)
+            return WatchPullResult(matches, has_more=True)
 
         # Collect whole revisions from the history, until a limit or a large revision is reached.
         searcher = self._hub.cached_searcher
@@ -187,17 +187,17 @@ class Watcher:
                 # ``current_revision`` is complete, so the pull may end here.
                 if change_revision > until:
                     self._own_position = max(current_revision, until)
-                    return PullResult(changes, has_more=True)
+                    return WatchPullResult(changes, has_more=True)
                 if scanned_count >= _CHANGES_SCANNED_PER_PULL or size_bytes >= _MAX_PULL_BYTES:
                     self._own_position = current_revision
-                    return PullResult(changes, has_more=True)
+                    return WatchPullResult(changes, has_more=True)
                 current_revision = change_revision
 
             # A pull never returns part of a revision. One that hasn't ended at twice the scan limit is large.
             if current_revision == known_large_revision or scanned_count == 2 * _CHANGES_SCANNED_PER_PULL:
                 self._start_large_revision_search(current_revision)
                 earlier_changes = [match for match in changes if match[_REVISION] < current_revision]
-                return PullResult(earlier_changes, has_more=True)
+                return WatchPullResult(earlier_changes, has_more=True)
             if key >= self.start and (self.end is None or key < self.end):
                 changes.append(change)
                 size_bytes += len(key) + (len(new_row) if new_row is not None else 0)
@@ -205,7 +205,7 @@ class Watcher:
         # The watcher has caught up. Share the hub's position, unless the watch starts at a future revision.
         if self._own_position <= self._hub.revision:
             self._own_position = None
-        return PullResult(changes, has_more=False)
+        return WatchPullResult(changes, has_more=False)
 
     def _start_large_revision_search(self, revision: int) -> None:
         """Leave all of ``revision`` to later pulls, which search it in chunks."""

@@ -126,7 +126,7 @@ class TlsProtocolFactory:
         self._untrack_handshake(connection)
         remote = _get_remote_ip(connection)
         # This isn't a warning, because nodes that are bootstrapping a cluster also abort handshakes.
-        if during_handshake and self._log_throttle.should_log(remote, "aborted"):
+        if during_handshake and self._log_throttle.try_take_log_slot(remote, "aborted"):
             logger.info(
                 "A client aborted its TLS handshake: it was cancelled, or doesn't trust our CA", remote=remote
             )
@@ -145,7 +145,7 @@ class TlsProtocolFactory:
         remote = _get_remote_ip(connection)
         local_address = connection.get_extra_info("sockname")
         port = local_address[1] if local_address else 0
-        if self._log_throttle.should_log(remote, reason):
+        if self._log_throttle.try_take_log_slot(remote, reason):
             logger.warning("Rejected a connection: TLS failed", remote=remote, port=port, reason=reason)
 
     def _abort_handshake(self, connection: TlsConnection) -> None:

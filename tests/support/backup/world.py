@@ -28,7 +28,7 @@ from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.slices import Sliced
 from raftkv.storage.backup import check_backup
-from raftkv.storage.segment import FileOwner
+from raftkv.storage.segment import OwningNode
 from tests.support.state_machine.encoded import encode_put
 from tests.support.waiting import block_until
 
@@ -69,7 +69,7 @@ class Cluster(KvMachine):
     @contextmanager
     def open_snapshot(self) -> Iterator[io.BytesIO]:
         meta = self.log.snapshot_meta_at(self.log.last_index)
-        yield io.BytesIO(b"".join(BackupStream(FileOwner(self.id, NodeId("n1")), meta, self.export())))
+        yield io.BytesIO(b"".join(BackupStream(OwningNode(self.id, NodeId("n1")), meta, self.export())))
 
 
 class World:

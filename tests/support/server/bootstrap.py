@@ -14,7 +14,7 @@ from raftkv.consensus.types import Entry, Index, NodeId
 from raftkv.errors import FatalNodeError
 from raftkv.server.bootstrap.initial_members import ClusterBootstrap
 from raftkv.server.bootstrap.rules import (
-    InitialMember,
+    InitialMemberMessage,
     decide_admission,
     decode_bootstrap_message,
     encode_bootstrap_message,
@@ -97,7 +97,7 @@ class Machine:
             assert self.bootstrap is not None
             return self.bootstrap.handle_bootstrap_request(question)
         asked, identity = decode_bootstrap_message(question), self.identity
-        if not identity.cluster_id or self.task is None or not isinstance(asked, InitialMember):
+        if not identity.cluster_id or self.task is None or not isinstance(asked, InitialMemberMessage):
             return None
         log = Log(self.log)  # as a member that runs
         members = decode_membership(log.slice(Index(1), 1 << 20)[0].data)

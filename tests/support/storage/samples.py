@@ -20,7 +20,7 @@ from raftkv.storage.record import find_commit_records
 from raftkv.storage.recovery import RecoveredLog, WalRecoveryState
 from raftkv.storage.segment import (
     FILE_HEADER_BYTES,
-    FileOwner,
+    OwningNode,
     decode_segment_header,
     require_consecutive_segments,
 )
@@ -60,7 +60,7 @@ def open_wal(
     node_id: NodeId = NODE,
 ) -> tuple[Wal, WalRecoveryState]:
     """Open a log as ``open_storage`` does, but don't require snapshots of the entries that it has dropped."""
-    owner = FileOwner(cluster_id, node_id)
+    owner = OwningNode(cluster_id, node_id)
     recovery, _ = recover_log_and_check_truncation(files, directory, owner)
     return Wal.open_for_append(files, directory, owner, recovery, segment_bytes), recovery
 

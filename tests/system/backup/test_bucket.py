@@ -21,7 +21,7 @@ from raftkv.backup.locations import parse_location
 from raftkv.backup.receipts import check_not_already_restored, write_restore_receipt
 from raftkv.backup.s3 import PART_BYTES
 from raftkv.backup.schedule import next_backup_path, run_backup_schedule
-from raftkv.storage.segment import FileOwner
+from raftkv.storage.segment import OwningNode
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.node import BACKED_UP, OWNER, RestNode
 from tests.support.backup.commands import run
@@ -120,7 +120,7 @@ def test_a_large_file_travels_in_parts(tmp_path: Path) -> None:
 def test_scheduled_backups_are_rotated(node: RestNode, tmp_path: Path) -> None:
     directory, said = parse_location(f"{BUCKET}/nightly/"), list[str]()
     foreign = next_backup_path(directory, datetime(2026, 1, 1, tzinfo=UTC))
-    other = SnapshotEncoder(FileOwner("f" * 16, OWNER.node_id), BACKED_UP)
+    other = SnapshotEncoder(OwningNode("f" * 16, OWNER.node_id), BACKED_UP)
     with open_destination(str(foreign)) as sink:
         sink.write(tar_file(tmp_path, g1=other.encode_header(b"") + other.encode_trailer()).read_bytes())
     saved: list[str] = []

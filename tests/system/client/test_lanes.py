@@ -1,5 +1,5 @@
-"""A signal handler may stop a thread at any line of a ``AdaptiveLimiter``, and wait for the calls of other
-threads.
+"""A signal handler may stop a thread at any line of an ``AdaptiveConcurrencyLimiter``, and wait for the
+calls of other threads.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from raftkv.client.http import admission
-from raftkv.client.http.admission import INITIAL_CALL_LIMIT, AdaptiveLimiter
+from raftkv.client.http.admission import INITIAL_CALL_LIMIT, AdaptiveConcurrencyLimiter
 from raftkv.client.requests import Request
 from raftkv.client.runtime.threads import ThreadRuntime
 from tests.support.waiting import DEADLINE_S, block_until
@@ -22,7 +22,7 @@ from tests.support.waiting import DEADLINE_S, block_until
 @pytest.mark.parametrize("stop_at", range(12))
 def test_a_stopped_thread_holds_up_no_other_and_loses_no_place(stop_at: int) -> None:
     runtime = ThreadRuntime()
-    lane, lines = AdaptiveLimiter(runtime, INITIAL_CALL_LIMIT), 0
+    lane, lines = AdaptiveConcurrencyLimiter(runtime, INITIAL_CALL_LIMIT), 0
     assert all(lane.try_acquire(ticket) for ticket in range(INITIAL_CALL_LIMIT))
 
     def call() -> None:

@@ -17,7 +17,7 @@ from raftkv import Client, Permission, PermissionDenied, backup
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import LossCause
 from raftkv.cli.data.changes import is_sync_message
-from raftkv.client.recipes.view_cache import ViewCache
+from raftkv.client.recipes.view_cache import ViewCacheFile
 from raftkv.launcher import PROGRAM
 from raftkv.settings import LiveSettings
 from raftkv.state_machine.store.row import unpack_item
@@ -204,5 +204,5 @@ def test_an_export_is_imported(store: Path) -> None:
 
 @stores("raft")
 def test_the_cache_of_a_view_is_read(store: Path) -> None:
-    items = ViewCache(store / "view.json", "config/").read().items
+    items = ViewCacheFile(store / "view.json", "config/").read().items
     assert {key: item.text for key, item in items.items()} == {"config/color": "blue", "config/text": "grüße"}

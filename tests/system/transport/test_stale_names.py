@@ -26,7 +26,7 @@ def stale_resolver(monkeypatch: pytest.MonkeyPatch) -> None:
         await asyncio.sleep(0)
         return [{"hostname": host, "host": HOST, "port": 1, "family": socket.AF_INET, "proto": 0, "flags": 0}]
 
-    monkeypatch.setattr("raftkv.base.resolver.SharedResolver.resolve", resolve)
+    monkeypatch.setattr("raftkv.base.resolver.SharedDnsResolver.resolve", resolve)
 
 
 def nodes(*hosts: str) -> tuple[Node, Node]:

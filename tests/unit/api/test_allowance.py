@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftkv.api.http.budget import ByteBudget
+from raftkv.api.http.budget import RequestMemoryBudget
 from raftkv.api.http.memory_reservation import (
     MAX_UNRESERVED_BYTES,
     MemoryUnavailableError,
@@ -18,7 +18,7 @@ MIB = 1 << 20
 
 
 async def test_smaller_requests_do_not_overtake_and_one_that_leaves_makes_way() -> None:
-    budget = ByteBudget(8 * MIB)
+    budget = RequestMemoryBudget(8 * MIB)
     pool = budget.client_pool
     first, huge, second, third = (RequestMemoryTracker(budget) for _ in range(4))
     first.reserve(2 * MIB)
@@ -36,7 +36,7 @@ async def test_smaller_requests_do_not_overtake_and_one_that_leaves_makes_way() 
 
 
 async def test_a_request_that_has_memory_never_waits_and_a_huge_one_runs_alone() -> None:
-    budget = ByteBudget(8 * MIB)
+    budget = RequestMemoryBudget(8 * MIB)
     pool = budget.client_pool
     first, huge = RequestMemoryTracker(budget), RequestMemoryTracker(budget)
     first.reserve(MIB)

@@ -16,7 +16,7 @@ from raftkv.api.http.cursors import PageCursor
 from raftkv.api.rest import rollback
 from raftkv.archive import range_gaps
 from raftkv.database.history.point_in_time import PointInTime
-from raftkv.database.history.reading import HistoryPageQuery, KeyChangesQuery
+from raftkv.database.history.reading import KeyChangesQuery, KeyStatesPageQuery
 from tests.support.api.accounts import create_accounts
 from tests.support.api.client import Reply
 from tests.support.api.history import Store
@@ -115,9 +115,9 @@ def test_a_user_learns_no_name_of_a_foreign_key(
     ask = partial(store.ask, headers=user)
     replies: list[Reply] = []
     for question in (
-        *(HistoryPageQuery(b"other/", b"other0", each, 1) for each in (moments, ())),
-        HistoryPageQuery(b"other/", b"other0", moments, 9, reverse=True),
-        HistoryPageQuery(b"other/", b"other0", moments, 9, changed_only=True),
+        *(KeyStatesPageQuery(b"other/", b"other0", each, 1) for each in (moments, ())),
+        KeyStatesPageQuery(b"other/", b"other0", moments, 9, reverse=True),
+        KeyStatesPageQuery(b"other/", b"other0", moments, 9, changed_only=True),
         KeyChangesQuery(b"other/{k}", None, 2),
     ):
         replies.append(ask("POST /v1/history/part", msgspec.msgpack.encode(question)))

@@ -168,7 +168,7 @@ def test_the_root_token_as_a_password_needs_no_quorum(
     async def catch_up(deadline: float) -> None:
         raise NoQuorum("no leader")
 
-    monkeypatch.setattr(stored(secured), "can_check_credentials", lambda for_write: False)
+    monkeypatch.setattr(stored(secured), "poll_can_check_credentials", lambda for_write: False)
     monkeypatch.setattr(stored(secured), "catch_up", catch_up)
     assert client.request("GET", "/v1/kv/k?consistency=stale", basic("root", ROOT_TOKEN)).status == 200
 

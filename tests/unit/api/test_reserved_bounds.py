@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.database.auth.permissions import Action, format_permission
 from raftkv.database.history.point_in_time import NOW, PointInTime
-from raftkv.database.history.reading import HistoryPageQuery
+from raftkv.database.history.reading import KeyStatesPageQuery
 from raftkv.state_machine.store.locks import ELECTION, LOCK, SERVICE
 from raftkv.state_machine.store.row import ACCOUNTS_PREFIX, FIRST_CLIENT_KEY
 from tests.support.api.accounts import create_accounts
@@ -44,7 +44,7 @@ def test_a_range_that_ends_at_a_reserved_key_is_denied(
     reader = create_accounts(store.nodes[0]).headers["reader"]
     del store.nodes[1:]
     for end, moment in product(RESERVED, (NOW, PointInTime(revision=1))):
-        body = msgspec.msgpack.encode(HistoryPageQuery(b"a", end, (moment,), 5, False, False))
+        body = msgspec.msgpack.encode(KeyStatesPageQuery(b"a", end, (moment,), 5, False, False))
         denied = store.ask("POST /v1/history/part", body, reader)
         assert (denied.status, denied.json["permission"]) == (403, "read:a..a")
         assert store.ask("POST /v1/history/part", body).status in (200, 400, 410)

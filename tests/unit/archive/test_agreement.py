@@ -12,7 +12,7 @@ from raftkv.archive import backfill
 from raftkv.consensus.types import NodeId
 from raftkv.database.history.merging import attach_history_positions, merge_key_states
 from raftkv.database.history.point_in_time import PointInTime
-from raftkv.database.history.reading import HistoryPage, HistoryPageQuery, HistoryReader
+from raftkv.database.history.reading import GroupKeyStatesPage, HistoryReader, KeyStatesPageQuery
 from raftkv.database.watching import CompactedError, Watch
 from raftkv.errors import RevisionCompacted
 from raftkv.state_machine.commands.commands import Compact, PurgeKeyHistory
@@ -55,13 +55,13 @@ def install(snapshot_of: Archived, member: Archived) -> None:
     restore.finish()
 
 
-async def page_at(member: Archived, moment: PointInTime) -> HistoryPage:
+async def page_at(member: Archived, moment: PointInTime) -> GroupKeyStatesPage:
     database = FakeService(machine=member.machine).database
     reader = HistoryReader(member.machine, database.sharding, member.archive)
-    return await reader.read_page(HistoryPageQuery(b"a", None, (moment,), 10), NEVER)
+    return await reader.read_page(KeyStatesPageQuery(b"a", None, (moment,), 10), NEVER)
 
 
-def values_in(page: HistoryPage) -> dict[bytes, bytes | None]:
+def values_in(page: GroupKeyStatesPage) -> dict[bytes, bytes | None]:
     """None: that version is gone."""
     found, _ = merge_key_states([page], b"a", None, reverse=False)
     return {key: then.item and then.item.value for key, _, (then,) in found}

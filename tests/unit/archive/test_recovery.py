@@ -15,7 +15,7 @@ import msgspec
 import pytest
 
 from raftkv.archive import backfill, file, guard
-from raftkv.archive.file import ArchiveFile, ArchiveState
+from raftkv.archive.file import ArchiveFile, ArchiveFileMetadata
 from raftkv.archive.records import LossCause
 from raftkv.consensus.types import NodeId
 from raftkv.errors import RevisionCompacted, TimedOut
@@ -468,7 +468,7 @@ async def test_a_loss_is_remembered_until_it_would_have_expired(node: Archived) 
     assert "damaged" in warnings(again)["history_lost"]
     # Release 0.1.0 reads the first row, and accepts exactly these fields.
     first = again.file._fetch_value("SELECT json FROM state")
-    assert (len(msgspec.json.decode(first, type=ArchiveState)), again.file.state.version) == (8, 4)
+    assert (len(msgspec.json.decode(first, type=ArchiveFileMetadata)), again.file.state.version) == (8, 4)
     again.wall_ms += 8 * DAY_MS
     assert warnings(again) == {}
     again.file.close()

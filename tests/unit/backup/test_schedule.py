@@ -16,7 +16,7 @@ from raftkv.backup.schedule import (
     seconds_until_next_backup,
 )
 from raftkv.consensus.types import Index, SnapshotMeta
-from raftkv.storage.segment import FileOwner
+from raftkv.storage.segment import OwningNode
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.node import BACKED_UP, OWNER
 from tests.support.backup.files import tar_file
@@ -53,7 +53,7 @@ def repeat_until_stopped(save: Callable[[Path], None], directory: Path, keep: in
 
 def snapshot(cluster: str, index: int = 7) -> bytes:
     """Of the cluster whose id is the digit ``cluster``, repeated."""
-    owner = FileOwner(cluster_id=cluster * 16, node_id=OWNER.node_id)
+    owner = OwningNode(cluster_id=cluster * 16, node_id=OWNER.node_id)
     encoder = SnapshotEncoder(owner, SnapshotMeta(Index(index), BACKED_UP.term, 0))
     return encoder.encode_header(b"") + encoder.encode_trailer()
 

@@ -14,7 +14,7 @@ from raftkv.backup import verify
 from raftkv.backup.parts import find_part_for_shard
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.state_machine.engine.shards import LocalShardState, ShardStage
-from raftkv.storage.segment import FileOwner
+from raftkv.storage.segment import OwningNode
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.groups import KEY, SHARD, Groups
 from tests.support.api.node import BACKED_UP, OWNER, RestNode
@@ -142,7 +142,7 @@ def test_verify_needs_all_groups_and_shards(groups: Groups, tmp_path: Path) -> N
 def test_a_group_that_waits_for_its_confirmation_covers_nothing(groups: Groups, tmp_path: Path) -> None:
     """The home cluster lists a restored group before it tells it which shards it still owns."""
     service = groups.other.service
-    encoder = SnapshotEncoder(FileOwner(cluster_id=service.cluster_id, node_id=OWNER.node_id), BACKED_UP)
+    encoder = SnapshotEncoder(OwningNode(cluster_id=service.cluster_id, node_id=OWNER.node_id), BACKED_UP)
     pieces = [
         encoder.encode_header(b""),
         *map(encoder.encode_chunk, convert_for_new_cluster(service.machine.export(), 10**6)),

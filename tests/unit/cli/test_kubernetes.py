@@ -15,7 +15,7 @@ from raftkv import Client
 from raftkv.base.certificate_names import NODE_URI
 from raftkv.cli import main
 from raftkv.cli.kubernetes import hooks
-from raftkv.cli.kubernetes.release import HelmReleasePreparer, ReleaseChange
+from raftkv.cli.kubernetes.release import HelmReleaseChange, HelmReleasePreparer
 from raftkv.cli.output import CliError
 from raftkv.client.calls.cluster import Member, Members
 from raftkv.errors import NoQuorum
@@ -39,7 +39,7 @@ class World:
         self.disks = [f"data-{name}" for name in names]
         self.listed = {name: Member(name, "", "voter", 1, 0, healthy=True) for name in names}
 
-    def prepare(self, change: ReleaseChange) -> None:
+    def prepare(self, change: HelmReleaseChange) -> None:
         HelmReleasePreparer("kv", self, lambda: nullcontext(cast("Client", self))).prepare_change(change)
 
     def request(self, method: str, path: str, body: Any = None) -> dict[str, Any] | None:
@@ -74,7 +74,7 @@ class World:
 
 def test_an_installation_creates_the_secrets_that_are_missing() -> None:
     world = World(None, secrets={"kv-root-token": {"root.token": "mine"}})
-    world.prepare(ReleaseChange(3, certificate_hosts=["kv", "*.kv-peers"]))
+    world.prepare(HelmReleaseChange(3, certificate_hosts=["kv", "*.kv-peers"]))
     assert world.secrets["kv-root-token"] == {"root.token": "mine"}
     assert world.secrets["kv-tls"].keys() == {"ca.crt", "tls.crt", "tls.key"}
     certificate = x509.load_pem_x509_certificate(world.secrets["kv-tls"]["tls.crt"].encode())
@@ -84,7 +84,7 @@ def test_an_installation_creates_the_secrets_that_are_missing() -> None:
 
 def test_an_installation_leaves_the_certificate_to_an_issuer() -> None:
     world = World(None)
-    world.prepare(ReleaseChange(3))
+    world.prepare(HelmReleaseChange(3))
     assert world.secrets.keys() == {"kv-root-token"}
 
 
@@ -92,14 +92,15 @@ def test_an_installation_needs_a_pod_for_each_disk_that_was_left() -> None:
     world = World(5)
     world.replicas = None
     with pytest.raises(CliError, match="--set members=5"):
-        world.prepare(ReleaseChange(3))
-    world.prepare(ReleaseChange(5, may_scale=True))
+        world.prepare(HelmReleaseChange(3))
+    world.prepare(HelmReleaseChange(5, may_scale=True))
 
 
 @pytest.mark.parametrize(
-    "change", [ReleaseChange(3), ReleaseChange(3, may_scale=True), ReleaseChange(5, may_scale=True)]
+    "change",
+    [HelmReleaseChange(3), HelmReleaseChange(3, may_scale=True), HelmReleaseChange(5, may_scale=True)],
 )
-def test_an_upgrade_of_a_working_cluster_removes_nothing(change: ReleaseChange) -> None:
+def test_an_upgrade_of_a_working_cluster_removes_nothing(change: HelmReleaseChange) -> None:
     world = World(3)
     world.prepare(change)
     assert not world.changes
@@ -126,17 +127,17 @@ def test_an_upgrade_is_refused_while_a_member_is_out(obstacle: str, replicas: in
     world = World(5, restore="left in place")
     OBSTACLES[obstacle](world)
     with pytest.raises(CliError, match=f"Upgrade refused: .*{obstacle}.*--no-hooks"):
-        world.prepare(ReleaseChange(replicas, may_scale=True, restore_digest="left in place"))
+        world.prepare(HelmReleaseChange(replicas, may_scale=True, restore_digest="left in place"))
     assert not world.changes
 
 
 def test_scaling_down_removes_members_that_are_out_first_and_then_the_disks() -> None:
     world = World(5)
     world.fail("kv-4")
-    world.prepare(ReleaseChange(3, may_scale=True))
+    world.prepare(HelmReleaseChange(3, may_scale=True))
     assert world.changes == ["remove kv-4", "remove kv-3", "delete data-kv-3", "delete data-kv-4"]
     # Helm may fail after the hook, so the hook must succeed again.
-    world.prepare(ReleaseChange(3, may_scale=True))
+    world.prepare(HelmReleaseChange(3, may_scale=True))
     assert list(world.listed) == ["kv-0", "kv-1", "kv-2"]
 
 
@@ -145,12 +146,14 @@ def test_scaling_up_keeps_members_whose_pods_were_stopped_by_hand() -> None:
     world.fail("kv-3")
     world.fail("kv-4")
     world.replicas = 3
-    world.prepare(ReleaseChange(5, may_scale=True))
+    world.prepare(HelmReleaseChange(5, may_scale=True))
     assert not world.changes
 
 
-@pytest.mark.parametrize("change", [ReleaseChange(3), ReleaseChange(7), ReleaseChange(3, is_rollback=True)])
-def test_the_number_of_members_only_changes_on_request(change: ReleaseChange) -> None:
+@pytest.mark.parametrize(
+    "change", [HelmReleaseChange(3), HelmReleaseChange(7), HelmReleaseChange(3, is_rollback=True)]
+)
+def test_the_number_of_members_only_changes_on_request(change: HelmReleaseChange) -> None:
     world = World(5)
     with pytest.raises(CliError, match="would change the number of members from 5"):
         world.prepare(change)
@@ -159,9 +162,12 @@ def test_the_number_of_members_only_changes_on_request(change: ReleaseChange) ->
 
 @pytest.mark.parametrize(
     "change",
-    [ReleaseChange(3, restore_digest="new"), ReleaseChange(3, restore_digest="old", is_rollback=True)],
+    [
+        HelmReleaseChange(3, restore_digest="new"),
+        HelmReleaseChange(3, restore_digest="old", is_rollback=True),
+    ],
 )
-def test_a_restore_and_a_rollback_need_no_working_member(change: ReleaseChange) -> None:
+def test_a_restore_and_a_rollback_need_no_working_member(change: HelmReleaseChange) -> None:
     world = World(3, restore="old", answers=False)
     world.pods.clear()
     world.prepare(change)
@@ -169,12 +175,12 @@ def test_a_restore_and_a_rollback_need_no_working_member(change: ReleaseChange) 
 
 def test_a_rollback_never_restores() -> None:
     with pytest.raises(CliError, match="would replace the data"):
-        World(3, restore="second").prepare(ReleaseChange(3, restore_digest="first", is_rollback=True))
+        World(3, restore="second").prepare(HelmReleaseChange(3, restore_digest="first", is_rollback=True))
 
 
 def test_a_restore_removes_no_members() -> None:
     with pytest.raises(CliError, match="scale down afterwards"):
-        World(5).prepare(ReleaseChange(3, may_scale=True, restore_digest="new"))
+        World(5).prepare(HelmReleaseChange(3, may_scale=True, restore_digest="new"))
 
 
 def verify_backup(source: Path, moment: str) -> Result:

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftkv import AsyncClient, LeaseLost, LockLost, RevisionCompacted, Unreachable, WrongCluster
-from raftkv.base.cluster_id import ClusterIdTracker
+from raftkv.base.cluster_id import ClusterIdPin
 from tests.support.client.stub import HANGS, LOST, Answer, Step, Stream, Stub, problem
 from tests.support.waiting import DEADLINE_S, until
 
@@ -22,7 +22,7 @@ def node(*script: Step, cluster: str = "old", previous: tuple[str, ...] = ()) ->
 
 
 def test_the_first_answer_counts_and_successors_are_followed_for_good() -> None:
-    known = ClusterIdTracker()
+    known = ClusterIdPin()
     assert known.pin_or_verify("")
     assert known.pin_or_verify("a")
     assert not known.pin_or_verify("b")

@@ -9,7 +9,7 @@ from contextlib import nullcontext
 import pytest
 
 from raftkv import AsyncClient, LeaseLost, LockHeld, LockLost, Unreachable
-from raftkv.base.cluster_id import ClusterIdTracker
+from raftkv.base.cluster_id import ClusterIdPin
 from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.recipes.locks import AsyncLock
 from raftkv.client.results import DeleteResult, LeaseInfo
@@ -136,7 +136,7 @@ class SlowCalls:
 
     def __init__(self, slow_s: float) -> None:
         self.slow_s = slow_s
-        self._cluster_tracker = ClusterIdTracker()
+        self._cluster_tracker = ClusterIdPin()
 
     async def come_late(self) -> None:
         await advance(self.slow_s * 1000)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftkv import AsyncClient, NoQuorum, Page
-from raftkv.client.recipes.view_cache import ViewCache
+from raftkv.client.recipes.view_cache import ViewCacheFile
 from tests.support.api.groups import KEY, Groups
 from tests.support.virtual_time import MemoryLoop
 
@@ -81,7 +81,7 @@ async def test_only_changes_rewrite_cache_and_call_callbacks(client: AsyncClient
         await client.put(MOVED_KEY, "1")
         await asyncio.sleep(2)
         assert states == [{}, view.copy()]
-        assert ViewCache(cache, "config/").read() == (view.copy(), view.revision)
+        assert ViewCacheFile(cache, "config/").read() == (view.copy(), view.revision)
 
 
 @pytest.mark.usefixtures("sharded")

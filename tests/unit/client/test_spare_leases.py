@@ -9,7 +9,7 @@ import pytest
 
 from raftkv import AsyncClient, NoSuchLease
 from raftkv.client.recipes.spare_leases import MAX_SPARES, SpareLease, SpareLeasePool
-from raftkv.client.runtime.suspends import Instant
+from raftkv.client.runtime.suspends import SuspendAwareTimestamp
 from raftkv.testing import Sim, simulate
 from tests.support.virtual_time import advance
 
@@ -79,7 +79,7 @@ def test_it_is_used_once_for_its_lock_and_only_while_it_is_new(
 ) -> None:
     spares = SpareLeasePool()
     for lease in (1, 2, 3):
-        spares.add(SpareLease("a", ttl_s, lease, Instant(), stopped_clock.time()))
+        spares.add(SpareLease("a", ttl_s, lease, SuspendAwareTimestamp(), stopped_clock.time()))
     assert spares.pop_usable("b", ttl_s) is spares.pop_usable("a", ttl_s + 1) is None
     assert [spares.pop_usable("a", ttl_s).lease_id for _ in range(2)] == [1, 2]
     stopped_clock.now_s = too_old_s
@@ -89,7 +89,7 @@ def test_it_is_used_once_for_its_lock_and_only_while_it_is_new(
 def test_unused_ones_do_not_fill_the_table_of_leases(stopped_clock: SimpleNamespace) -> None:
     spares = SpareLeasePool()
     for lease in range(MAX_SPARES):
-        spares.add(SpareLease(str(lease), 60, lease, Instant(), stopped_clock.time()))
+        spares.add(SpareLease(str(lease), 60, lease, SuspendAwareTimestamp(), stopped_clock.time()))
     for stopped_clock.now_s, is_wanted in ((59, False), (61, True)):
         spares.record_release("a", 60)
         assert spares.record_release("a", 60) == is_wanted

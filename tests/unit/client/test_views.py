@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftkv import AsyncClient, Item, PermissionDenied, Put, Unreachable
-from raftkv.client.recipes.view_cache import ViewCache
+from raftkv.client.recipes.view_cache import ViewCacheFile
 from tests.support.client.streams import progress, sent
 from tests.support.client.stub import Answer, Stream, Stub, problem
 from tests.support.waiting import DEADLINE_S, until
@@ -61,12 +61,12 @@ async def test_the_cache_file_is_private_and_follows_the_changes(tmp_path: Path)
     script = [page("old"), Stream(sent("10", 10, "new"), ends=False)]
     async with Stub(script) as node, AsyncClient(node.url) as client, client.view("", cache=path) as view:
         await view.wait_for(10, DEADLINE_S)
-    assert ViewCache(path, "").read() == (view.copy(), 10)
+    assert ViewCacheFile(path, "").read() == (view.copy(), 10)
     assert (stat.S_IMODE(path.stat().st_mode), os.listdir(tmp_path)) == (0o600, ["cache"])  # noqa: PTH208
 
 
 async def test_a_view_starts_from_its_cache_and_then_reads_everything(tmp_path: Path) -> None:
-    ViewCache(tmp_path / "cache", "").write(OLD, 100)
+    ViewCacheFile(tmp_path / "cache", "").write(OLD, 100)
     async with (
         Stub([DOWN]) as node,
         AsyncClient(node.url, timeout=0.1) as client,
@@ -79,7 +79,7 @@ async def test_a_view_starts_from_its_cache_and_then_reads_everything(tmp_path: 
 
 
 async def test_a_cache_does_not_hide_a_refusal(tmp_path: Path) -> None:
-    ViewCache(tmp_path / "cache", "").write(OLD, 1)
+    ViewCacheFile(tmp_path / "cache", "").write(OLD, 1)
     async with Stub([problem(403, "permission_denied")]) as node, AsyncClient(node.url) as client:
         with pytest.raises(PermissionDenied):
             await client.view("", cache=tmp_path / "cache").start()
@@ -100,7 +100,7 @@ def test_a_failed_write_leaves_the_former_cache(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     cache, items = (
-        ViewCache(tmp_path / "cache", b"\xff"),
+        ViewCacheFile(tmp_path / "cache", b"\xff"),
         {"\udcff": Item("\udcff", b"\xff", 1, 2, 3, 4, "a/b")},
     )
     cache.write(items, 2)

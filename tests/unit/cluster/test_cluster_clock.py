@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv import AsyncClient, NodeStatus, NoQuorum, Run, Unreachable
-from raftkv.client.recipes.clock import REFRESH_INTERVAL_S, ClusterClock
+from raftkv.client.recipes.clock import REFRESH_INTERVAL_S, ClusterWallClock
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.server.os_environment import OsEnvironment
 from tests.support.api.accounts import ROOT_TOKEN, bearer
@@ -151,7 +151,7 @@ async def test_the_clock_asks_seldom_and_counts_on_during_an_outage() -> None:
             raise Unreachable("no node responds")
         return {"wall_ms": answers.pop(0)}
 
-    clock, found = ClusterClock(EventLoopRuntime(), status), []
+    clock, found = ClusterWallClock(EventLoopRuntime(), status), []
     with pytest.raises(NoQuorum):
         await clock.fetch_time()
     for pause_s in (0, 1, REFRESH_INTERVAL_S, 60):

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftkv.consensus import Ready
-from raftkv.consensus.clock import LeaderClock
+from raftkv.consensus.clock import LeaderClusterClock
 from raftkv.consensus.messages import Heartbeat, RequestVote, RequestVoteReply
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, Term
@@ -35,7 +35,7 @@ def running(names: tuple[str, ...] = NAMES) -> Cluster:
 
 
 def test_a_leader_counts_only_what_lies_between_signs_that_it_serves() -> None:
-    clock = LeaderClock(1000, max_unconfirmed_advance_ms=300)
+    clock = LeaderClusterClock(1000, max_unconfirmed_advance_ms=300)
     assert clock.cluster_time_at(5000) == 1000  # it hasn't served yet
     clock.record_availability(5000)
     assert clock.cluster_time_at(5200) == 1200
@@ -46,7 +46,7 @@ def test_a_leader_counts_only_what_lies_between_signs_that_it_serves() -> None:
 
 
 def test_fractions_of_milliseconds_are_not_lost() -> None:
-    clock = LeaderClock(0, max_unconfirmed_advance_ms=300)
+    clock = LeaderClusterClock(0, max_unconfirmed_advance_ms=300)
     for tenths in range(10_000):
         clock.record_availability(tenths / 10)
     assert clock.cluster_time_at(1000) == pytest.approx(1000, abs=1)

@@ -20,7 +20,7 @@ from raftkv.storage.inspect import dump_wal, verify_data_dir
 from raftkv.storage.record import (
     COMMIT_RECORD_BYTES,
     MAX_PAYLOAD_BYTES,
-    CommitPayload,
+    CommitRecordPayload,
     RecordType,
     encode_boot_record,
     encode_commit_record,
@@ -132,14 +132,14 @@ records = follows() | st.builds(
 def batches(draw: st.DrawFn) -> bytes:
     """Some batches in order, the first one a BOOT; now and then a commit that tells another story."""
     content = encode_boot_record(SALT, draw(st.just(1) | numbers)) + encode_commit_record(
-        SALT, CommitPayload(1, 1, 0)
+        SALT, CommitRecordPayload(1, 1, 0)
     )
     for batch in range(2, 2 + draw(st.integers(0, 4))):
         made = draw(st.lists(records, max_size=4))
         number = draw(st.sampled_from([batch] * 9 + [0, batch + 1, 2**48 - 1]))
         count = draw(st.sampled_from([len(made)] * 9 + [0, 2**24 - 1]))
         content += b"".join(made) + encode_commit_record(
-            SALT, CommitPayload(number, count, draw(st.sampled_from([0, 0, 9])))
+            SALT, CommitRecordPayload(number, count, draw(st.sampled_from([0, 0, 9])))
         )
     return content
 
@@ -184,7 +184,8 @@ def encoded(head: bytes) -> bytes:
 def test_headers_of_any_content(head: bytes) -> None:
     check(
         segment(
-            encode_boot_record(SALT, 1) + encode_commit_record(SALT, CommitPayload(1, 1, 0)), encoded(head)
+            encode_boot_record(SALT, 1) + encode_commit_record(SALT, CommitRecordPayload(1, 1, 0)),
+            encoded(head),
         )
     )
 
@@ -197,7 +198,7 @@ NAMES = st.from_regex(r"wal-[0-9]{10}-[0-9]{20}\.log(\.tmp)?", fullmatch=True) |
 @given(st.dictionaries(NAMES, mutated(st.just(encode_segment_header(HEADER))) | st.just(b""), max_size=3))
 @examples(60)
 def test_names_of_any_number(contents: dict[str, bytes]) -> None:
-    files = segment(encode_boot_record(SALT, 1) + encode_commit_record(SALT, CommitPayload(1, 1, 0)))
+    files = segment(encode_boot_record(SALT, 1) + encode_commit_record(SALT, CommitRecordPayload(1, 1, 0)))
     for name, content in contents.items():
         if name != HEADER.file_name:
             files.put_durable_file(DIRECTORY / name, content)
@@ -232,7 +233,9 @@ def small_log() -> tuple[FaultyFiles, bytes, int]:
 def test_records_that_no_node_wrote(record: Any, words: str) -> None:
     files, data, salt = small_log()
     (path,) = segments_in(files)
-    files.put_durable_file(path, data + record(salt) + encode_commit_record(salt, CommitPayload(3, 1, 0)))
+    files.put_durable_file(
+        path, data + record(salt) + encode_commit_record(salt, CommitRecordPayload(3, 1, 0))
+    )
     with pytest.raises(FatalNodeError, match=words) as refused:
         open_wal(files)
     assert refused.value.exit_code == 65
@@ -251,7 +254,7 @@ def test_a_header_whose_owner_has_no_name(length: int, name: bytes) -> None:
 
 def test_a_length_beyond_the_file_takes_no_memory() -> None:
     """The header's checksum is sound: nothing but the file's own size bounds what is set aside."""
-    sound = encode_boot_record(SALT, 1) + encode_commit_record(SALT, CommitPayload(1, 1, 0))
+    sound = encode_boot_record(SALT, 1) + encode_commit_record(SALT, CommitRecordPayload(1, 1, 0))
     for length in (MAX_PAYLOAD_BYTES, 2**32 - 1, 2**31):
         head = struct.pack("<IIIBBH", length, 0, 0, RecordType.ENTRY, 1, 0)
         huge = head + struct.pack("<I", google_crc32c.extend(SALT, head)) + b"x" * 1000

@@ -8,7 +8,7 @@ from raftkv.consensus.log import Log
 from raftkv.consensus.types import Entry, EntryKind, Incarnation, Index, Membership, NodeId, Term
 from raftkv.server.bootstrap.rules import (
     BootstrapRejected,
-    InitialMember,
+    InitialMemberMessage,
     build_initial_cluster_state,
     decide_admission,
     decode_bootstrap_message,
@@ -19,7 +19,7 @@ from raftkv.server.bootstrap.rules import (
 )
 from raftkv.storage.bootstrap import InitialClusterState
 
-INITIAL_MEMBER = InitialMember(NodeId("n2"), "d2", "b:2", (NodeId("n1"), NodeId("n2")), "", 2)
+INITIAL_MEMBER = InitialMemberMessage(NodeId("n2"), "d2", "b:2", (NodeId("n1"), NodeId("n2")), "", 2)
 MEMBERS = Membership(
     (NodeId("n1"), NodeId("n2")),
     addresses=((NodeId("n1"), "a:1"), (NodeId("n2"), "b:2")),
@@ -28,7 +28,7 @@ MEMBERS = Membership(
 
 
 def asked(
-    initial_member: InitialMember,
+    initial_member: InitialMemberMessage,
     members: Membership = MEMBERS,
     *,
     committed: Membership | None = None,
@@ -64,7 +64,7 @@ def test_a_listed_directory_is_let_in_until_it_has_started() -> None:
     ("initial_member", "commands"),
     [
         (
-            InitialMember(NodeId("n2"), "d9zz9", "b:2", (NodeId("n2"),), "", 2),
+            InitialMemberMessage(NodeId("n2"), "d9zz9", "b:2", (NodeId("n2"),), "", 2),
             [
                 "--id n2-d9zz and --join http://n1",
                 "--advertise-peer b:2",
@@ -72,12 +72,14 @@ def test_a_listed_directory_is_let_in_until_it_has_started() -> None:
             ],
         ),
         (
-            InitialMember(NodeId("n7"), "d7", "g:7", (NodeId("n7"),), "", 2),
+            InitialMemberMessage(NodeId("n7"), "d7", "g:7", (NodeId("n7"),), "", 2),
             ["--join http://n1", "--advertise-peer g:7", "raftkv member add n7 g:7 --endpoints http://n1"],
         ),
     ],
 )
-def test_who_is_not_let_in_is_told_the_commands(initial_member: InitialMember, commands: list[str]) -> None:
+def test_who_is_not_let_in_is_told_the_commands(
+    initial_member: InitialMemberMessage, commands: list[str]
+) -> None:
     rejected = asked(initial_member)
     assert isinstance(rejected, BootstrapRejected)
     text = format_rejection_advice(rejected, initial_member)
@@ -105,7 +107,7 @@ def test_only_committed_memberships_reject() -> None:
 
 
 def test_a_restored_initial_member_is_told_to_stop_the_old_cluster() -> None:
-    restored = InitialMember(NodeId("n2"), "d9", "b:2", (NodeId("n1"), NodeId("n2")), "sha", 2)
+    restored = InitialMemberMessage(NodeId("n2"), "d9", "b:2", (NodeId("n1"), NodeId("n2")), "sha", 2)
     rejected = asked(restored)
     assert isinstance(rejected, BootstrapRejected)
     text = format_rejection_advice(rejected, restored, ancestor_cluster_ids=("c",))
@@ -116,13 +118,13 @@ def test_a_restored_initial_member_is_told_to_stop_the_old_cluster() -> None:
 
 def test_answers_are_read_as_they_were_written() -> None:
     beginning = build_initial_cluster_state([INITIAL_MEMBER], "0" * 16, ())
-    rejected = asked(InitialMember(NodeId("n7"), "d", "g:7", (NodeId("n7"),), "", 2))
+    rejected = asked(InitialMemberMessage(NodeId("n7"), "d", "g:7", (NodeId("n7"),), "", 2))
     assert rejected is not None
     for answer in (INITIAL_MEMBER, beginning, rejected):
         assert decode_bootstrap_message(encode_bootstrap_message(answer)) == answer
     assert may_accept_initial_state(beginning, INITIAL_MEMBER)
     assert not may_accept_initial_state(
-        beginning, InitialMember(NodeId("n2"), "other", "b:2", (NodeId("n2"),), "", 2)
+        beginning, InitialMemberMessage(NodeId("n2"), "other", "b:2", (NodeId("n2"),), "", 2)
     )
     for bad in (
         b"",
@@ -137,6 +139,6 @@ def test_answers_are_read_as_they_were_written() -> None:
 
 
 def test_nothing_is_missing_when_all_are_alike() -> None:
-    n1 = InitialMember(NodeId("n1"), "d1", "a:1", INITIAL_MEMBER.initial_members, "", 2)
+    n1 = InitialMemberMessage(NodeId("n1"), "d1", "a:1", INITIAL_MEMBER.initial_members, "", 2)
     assert find_blocking_members(n1, {INITIAL_MEMBER.node: INITIAL_MEMBER}) == {}
     assert find_blocking_members(n1, {}) == {"n2": "not asked yet"}

@@ -30,7 +30,7 @@ from raftkv.api.http.cursors import PageCursor
 from raftkv.backup.parts import verify_and_visit_keys
 from raftkv.client.encoding import encode_key
 from raftkv.client.requests import Request, encode_json
-from raftkv.database.history.reading import HistoryPageQuery, KeyChangesQuery
+from raftkv.database.history.reading import KeyChangesQuery, KeyStatesPageQuery
 from raftkv.state_machine.commands.commands import encode
 from raftkv.state_machine.commands.etcd import BeginImport, EtcdImport, ImportChanges
 from raftkv.state_machine.engine.shards import shard_of_range
@@ -243,7 +243,7 @@ async def test_watches_and_exports_show_only_clients_keys(
 async def test_requests_with_stored_keys_reject_reserved_ones(tmp_path: Path) -> None:
     key = b"\0auth/user/ada"
     async with Node(with_token(tmp_path)[0]) as node, node.client(timeout=DEADLINE_S) as client:
-        for question in (KeyChangesQuery(key, None, 2), HistoryPageQuery(key, None, (), 2)):
+        for question in (KeyChangesQuery(key, None, 2), KeyStatesPageQuery(key, None, (), 2)):
             with pytest.raises(BadRequest, match="reserved"):
                 await client._executor.call(
                     Request("POST", "/v1/history/part", body=msgpack.encode(question))

@@ -19,10 +19,10 @@ from raftkv.server.snapshots.throttle import EventLoopThrottle
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.store import MAX_OPEN_SNAPSHOTS
 from raftkv.storage.backup import BackupSummary, check_backup
-from raftkv.storage.segment import FileOwner
+from raftkv.storage.segment import OwningNode
 from tests.support.server.lone import Lone, lone
 
-OWNER = FileOwner("0123456789abcdef", NodeId("n1"))
+OWNER = OwningNode("0123456789abcdef", NodeId("n1"))
 
 
 def backup(node: Lone) -> BackupStream:

@@ -14,12 +14,12 @@ import pytest
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import EntryKind, Incarnation
 from raftkv.server.bootstrap.rules import (
-    InitialMember,
+    InitialMemberMessage,
     decode_bootstrap_message,
 )
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.storage.bootstrap import InitialClusterState, write_seed_data
+from raftkv.storage.bootstrap import InitialClusterState, write_restored_data
 from tests.support.scale import scaled
 from tests.support.server.bootstrap import Machine, machines
 from tests.support.storage.bootstrap import META, machine
@@ -170,7 +170,7 @@ async def test_restored_initial_members_must_have_the_same_data() -> None:
 
     def restore(each: Machine, keys: int) -> None:
         chunks = machine(keys).export()
-        write_seed_data(
+        write_restored_data(
             each.files,
             DIRECTORY,
             each.name,
@@ -222,6 +222,6 @@ def test_a_list_of_letters_is_no_text(name: str) -> None:
         "checksum": "",
     }
     answer = {"kind": "initial_member", "level": FEATURE_LEVEL, **initial_member}
-    assert isinstance(decode_bootstrap_message(json.dumps(answer).encode()), InitialMember)
+    assert isinstance(decode_bootstrap_message(json.dumps(answer).encode()), InitialMemberMessage)
     with pytest.raises(ValueError, match="text"):
         decode_bootstrap_message(json.dumps({**answer, name: ["a"]}).encode())

@@ -11,7 +11,7 @@ import aiohttp
 from raftkv import Node
 from raftkv.config import Address
 from raftkv.consensus.types import NodeId
-from raftkv.server.bootstrap.rules import InitialMember, encode_bootstrap_message
+from raftkv.server.bootstrap.rules import InitialMemberMessage, encode_bootstrap_message
 from tests.support.server.embedded import configs
 from tests.support.waiting import until
 
@@ -41,7 +41,7 @@ async def test_each_client_learns_urls_that_it_can_use(tmp_path: Path) -> None:
             assert status["url"] == urls[0]
 
         # A node that is rejected runs in another container, so it is told to join at the internal URL.
-        stranger = InitialMember(NodeId("n4"), "d4", "n4:9000", (NodeId("n4"),), "", 1)
+        stranger = InitialMemberMessage(NodeId("n4"), "d4", "n4:9000", (NodeId("n4"),), "", 1)
         answer = node._started_runtime._on_bootstrap_request(encode_bootstrap_message(stranger))
         assert internal[0].encode() in (answer or b"")
 

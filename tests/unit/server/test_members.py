@@ -29,7 +29,7 @@ from raftkv.consensus.types import (
 )
 from raftkv.errors import ChangeRefused
 from raftkv.replica.interfaces import PeerView
-from raftkv.server.monitors.members import MemberTracker
+from raftkv.server.monitors.members import MembershipMonitor
 from raftkv.server.monitors.rejection import build_membership_report
 from raftkv.storage.identity import NodeIdentity
 from raftkv.transport.hello import CloseCode
@@ -50,7 +50,7 @@ def listed(*nodes: NodeId) -> dict[NodeId, str]:
 
 
 class Process:
-    """n1's ``MemberTracker`` among fakes that remember what they were told."""
+    """n1's ``MembershipMonitor`` among fakes that remember what they were told."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class Process:
             network=self,
             memory_bytes=0,
         )
-        self.members = MemberTracker(core, self._on_removed)
+        self.members = MembershipMonitor(core, self._on_removed)
 
     def set_peers(
         self, peers: Mapping[NodeId, str], own_address: str, runs: Mapping[NodeId, Incarnation]

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.consensus.clock import LeaderClock
+from raftkv.consensus.clock import LeaderClusterClock
 from raftkv.consensus.log import Log
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.node import ConsensusNode
@@ -16,7 +16,7 @@ from raftkv.consensus.roles import Follower, Leader
 from raftkv.consensus.types import Entry, EntryKind, HardState, Incarnation, Index, Membership, NodeId, Term
 from raftkv.errors import FatalNodeError
 from raftkv.replica.interfaces import PeerView
-from raftkv.server.monitors.rejection import RejectionMonitor
+from raftkv.server.monitors.rejection import NodeRejectionMonitor
 from raftkv.transport.hello import CloseCode
 from tests.support.virtual_time import advance
 
@@ -37,7 +37,7 @@ class Process:
         self.removed = 0
         replica = SimpleNamespace(node=self.node, on_removal_reported=lambda index: None)
         core: Any = SimpleNamespace(replica=replica, network=self)
-        self.standing = RejectionMonitor(core, self.failures.append, self._on_removed)
+        self.standing = NodeRejectionMonitor(core, self.failures.append, self._on_removed)
 
     def _on_removed(self) -> None:
         self.removed += 1
@@ -134,7 +134,7 @@ async def test_what_followers_acknowledged_is_remembered_by_their_directories() 
         N3: Progress(Index(1), last_contact_at_ms=0.0),
     }
     progress[N2].match_index, progress[N3].match_index = Index(30), Index(10)
-    process.node.role = Leader(progress, Index(1), 0.0, 0.0, LeaderClock(0.0, 0.0))
+    process.node.role = Leader(progress, Index(1), 0.0, 0.0, LeaderClusterClock(0.0, 0.0))
     process.node.commit_index = Index(20)
     process.standing.check()
     process.node.role = Follower(None, 0.0)  # it leads no more, and knows it still

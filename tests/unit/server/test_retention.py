@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.consensus.clock import LeaderClock
+from raftkv.consensus.clock import LeaderClusterClock
 from raftkv.consensus.progress import Progress
 from raftkv.consensus.roles import Follower, Leader
 from raftkv.consensus.types import Index, NodeId
@@ -81,7 +81,7 @@ async def test_a_large_store_keeps_more_than_the_log_between_two_snapshots(tmp_p
 
 def leader(**members: Progress) -> Leader:
     progress = {NodeId(name): each for name, each in members.items()}
-    return Leader(progress, Index(1), 0.0, 0.0, LeaderClock(0.0, 0.0))
+    return Leader(progress, Index(1), 0.0, 0.0, LeaderClusterClock(0.0, 0.0))
 
 
 def test_only_members_that_make_progress_count() -> None:

@@ -86,7 +86,7 @@ def played(steps: int) -> tuple[ReferenceModelChecker, KvMachine]:
     reference, whole, machine = ReferenceModelChecker(), KvMachine(), KvMachine()
     for position, (time_ms, command) in enumerate(STEPS):
         data = whole.encode_batch(BatchId("n1", 1, position + 1, position + 1), [command])
-        reference.check_batch_results(position, time_ms, data, whole.apply(time_ms, data))
+        reference.check_and_record_batch_results(position, time_ms, data, whole.apply(time_ms, data))
         if position < steps:
             machine.apply(time_ms, data)
     return reference, machine
@@ -152,7 +152,7 @@ def test_it_knows_what_commands_cost(work_limit: int, together: int) -> None:
     for position, commands in enumerate(entries):
         machine.work_limit = 1000 if position < len(beginning) else work_limit
         data = machine.encode_batch(BatchId("n1", 1, position + 1, position + 1), commands)
-        reference.check_batch_results(position, 10, data, machine.apply(10, data))
+        reference.check_and_record_batch_results(position, 10, data, machine.apply(10, data))
         reference.check_machine("n1", position + 1, machine)
 
 
@@ -168,6 +168,6 @@ def test_time_that_goes_back_is_seen() -> None:
     first, second = (
         machine.encode_batch(BatchId("n1", 1, seq, seq), [encode_delete(b"k")]) for seq in (1, 2)
     )
-    reference.check_batch_results(0, 10, first, machine.apply(10, first))
+    reference.check_and_record_batch_results(0, 10, first, machine.apply(10, first))
     with pytest.raises(InvariantViolation, match="goes back"):
-        reference.check_batch_results(1, 9, second, machine.apply(9, second))
+        reference.check_and_record_batch_results(1, 9, second, machine.apply(9, second))

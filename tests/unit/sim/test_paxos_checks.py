@@ -29,18 +29,18 @@ def checks() -> PaxosChecker:
 def test_an_entry_of_an_older_term_is_not_chosen_by_copies(checks: PaxosChecker) -> None:
     checks.record_ack(B, Term(4), 1)
     with pytest.raises(InvariantViolation, match="a commits 1 in 4, but it wasn't chosen"):
-        checks.check_commit(A, Term(4), 1, [OF_TERM_2], VOTERS)
+        checks.check_and_record_commit(A, Term(4), 1, [OF_TERM_2], VOTERS)
 
 
 def test_an_entry_of_the_own_term_chooses_all_before_it(checks: PaxosChecker) -> None:
     checks.record_ack(B, Term(4), 2)
-    checks.check_commit(A, Term(4), 2, [OF_TERM_2, OF_TERM_4], VOTERS)
+    checks.check_and_record_commit(A, Term(4), 2, [OF_TERM_2, OF_TERM_4], VOTERS)
 
 
 def test_the_leader_counts_what_its_disk_has(checks: PaxosChecker) -> None:
     checks.record_ack(B, Term(4), 2)
     with pytest.raises(InvariantViolation, match="wasn't chosen"):
-        checks.check_commit(A, Term(4), 2, [OF_TERM_2], VOTERS)
+        checks.check_and_record_commit(A, Term(4), 2, [OF_TERM_2], VOTERS)
 
 
 def test_who_has_promised_a_later_term_accepts_nothing_of_an_older_one(checks: PaxosChecker) -> None:

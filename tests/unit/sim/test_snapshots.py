@@ -26,7 +26,7 @@ from raftkv.sim.world.plan import NetworkPlan
 from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.storage.segment import FileOwner
+from raftkv.storage.segment import OwningNode
 from raftkv.storage.snapshot import CorruptSnapshotError, snapshot_file_name
 from raftkv.storage.snapshot_files import SnapshotStore
 from tests.support.state_machine.encoded import encode_delete, encode_put
@@ -60,7 +60,7 @@ def played(batches: int) -> tuple[ReferenceModelChecker, KvMachine]:
     reference, whole, machine = ReferenceModelChecker(), KvMachine(), KvMachine()
     for position, (name, commands) in enumerate(BATCHES):
         data = whole.encode_batch(name, commands)
-        reference.check_batch_results(position, 0, data, whole.apply(0, data))
+        reference.check_and_record_batch_results(position, 0, data, whole.apply(0, data))
         if position < batches:
             machine.apply(0, data)
     return reference, machine
@@ -183,7 +183,7 @@ def with_a_flipped_bit(seed: int) -> tuple[SimFileSystem, SnapshotStore]:
     """Of a segment and two snapshots."""
     files = SimFileSystem(Random(seed))
     files.put_durable_file(DIRECTORY / "wal-1.log", b"durable")
-    snapshots = SnapshotStore(files, DIRECTORY, FileOwner("5" * 16, N1))
+    snapshots = SnapshotStore(files, DIRECTORY, OwningNode("5" * 16, N1))
     for index in (4, 8):
         writer = snapshots.create_writer(meta(index), b"")
         writer.append(b"chunk")

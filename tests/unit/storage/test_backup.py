@@ -15,12 +15,12 @@ from raftkv.sim.world.files import SimFileSystem
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.snapshot import SnapshotChecker
 from raftkv.storage.backup import BackupSummary, CorruptBackupError, check_backup, read_backup_chunks
-from raftkv.storage.segment import FileOwner
+from raftkv.storage.segment import OwningNode
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.scale import spread
 from tests.support.storage.samples import CLUSTER, NODE
 
-OLD, NEW = FileOwner(CLUSTER, NodeId("n2")), FileOwner("fedcba9876543210", NODE)
+OLD, NEW = OwningNode(CLUSTER, NodeId("n2")), OwningNode("fedcba9876543210", NODE)
 META = SnapshotMeta(Index(4711), Term(9), 12_345)
 FILE = Path("/backups/tuesday")
 

@@ -14,14 +14,14 @@ from raftkv.errors import FatalNodeError
 from raftkv.sim.world.files import PowerCut, SimFileSystem, TornWriteMode
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.bootstrap import (
-    SEED_DIRECTORY_NAME,
+    RESTORED_DIRECTORY_NAME,
     InitialClusterState,
     check_directory_empty,
     has_empty_log,
     initialize_log,
     load_or_create_identity,
     reset_identity,
-    write_seed_data,
+    write_restored_data,
 )
 from raftkv.storage.identity import IDENTITY_NAME, NodeIdentity, read_identity
 from raftkv.storage.snapshot import snapshot_file_name
@@ -45,7 +45,7 @@ def new_files(seed: int = 1) -> SimFileSystem:
 
 
 def restored(files: SimFileSystem, keys: int = 300) -> NodeIdentity:
-    return write_seed_data(
+    return write_restored_data(
         files, DIRECTORY, N1, last_entry=META, cluster_ids=(OLD_ID,), chunks=machine(keys).export()
     )
 
@@ -102,7 +102,7 @@ def test_a_restored_log_begins_after_its_starting_data() -> None:
         for chunk in reader:
             taking.feed(chunk)
     assert seen(taking.finish()) == seen(machine())
-    assert files.list_directory(DIRECTORY / SEED_DIRECTORY_NAME) == []
+    assert files.list_directory(DIRECTORY / RESTORED_DIRECTORY_NAME) == []
 
 
 def test_checksums_differ_with_the_data_and_nothing_else() -> None:
@@ -199,7 +199,7 @@ def test_no_node_starts_from_half_a_restore(tear: TornWriteMode) -> None:
         names = files.list_directory(DIRECTORY)
         if IDENTITY_NAME in names:
             assert load_or_create_identity(files, DIRECTORY, N1).starting_data is not None
-        elif SEED_DIRECTORY_NAME in names:
+        elif RESTORED_DIRECTORY_NAME in names:
             with pytest.raises(FatalNodeError, match="raftkv restore did not finish") as refused:
                 load_or_create_identity(files, DIRECTORY, N1)
             assert refused.value.exit_code == 65

@@ -22,7 +22,7 @@ import pytest
 from raftkv.consensus.types import Entry, StorageWrite
 from raftkv.errors import FatalNodeError
 from raftkv.storage.record import (
-    CommitPayload,
+    CommitRecordPayload,
     RecordType,
     encode_boot_record,
     encode_boundary_record,
@@ -34,7 +34,7 @@ from raftkv.storage.record import (
 )
 from raftkv.storage.recovery import WalRecoveryState, recover_wal
 from raftkv.storage.scan import SegmentScanner
-from raftkv.storage.segment import FILE_HEADER_BYTES, FileOwner, decode_segment_header, encode_segment_header
+from raftkv.storage.segment import FILE_HEADER_BYTES, OwningNode, decode_segment_header, encode_segment_header
 from tests.support.storage.faulty_files import FaultyFiles, split_into_sectors
 from tests.support.storage.samples import (
     CLUSTER,
@@ -93,7 +93,7 @@ def flips(byte: int) -> Iterator[int]:
 
 
 def recovery_of(files: FaultyFiles) -> WalRecoveryState:
-    return recover_wal(files, DIRECTORY, FileOwner(CLUSTER, NODE))
+    return recover_wal(files, DIRECTORY, OwningNode(CLUSTER, NODE))
 
 
 def refusal(files: FaultyFiles) -> FatalNodeError:
@@ -230,7 +230,7 @@ def test_a_value_that_imitates_the_log_does_not_make_a_torn_batch_look_damaged()
     files = small_log(write(entry(3, DENSE)))
     path, data, start = last_batch(files)
     assert decode_segment_header(data, path).salt != 0
-    forged = b"".join(encode_commit_record(0, CommitPayload(batch, 1, 0)) for batch in range(12))
+    forged = b"".join(encode_commit_record(0, CommitRecordPayload(batch, 1, 0)) for batch in range(12))
     value = bytes(-(start + 20 + 25) % 32) + forged + data[FILE_HEADER_BYTES:start]
     files = small_log(write(entry(3, value)))
     path, data, start = last_batch(files)
@@ -290,7 +290,7 @@ def test_zeros_where_batches_were_are_no_end_while_a_later_segment_tells_of_them
 
 
 def encoded(data: bytes, record: bytes, batch: int, salt: int, records: int = 1) -> bytes:
-    return data + record + encode_commit_record(salt, CommitPayload(batch, records, 0))
+    return data + record + encode_commit_record(salt, CommitRecordPayload(batch, records, 0))
 
 
 def entry_record(salt: int, one: Entry) -> bytes:

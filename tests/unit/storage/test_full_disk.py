@@ -16,12 +16,12 @@ from raftkv.storage.bootstrap import (
     InitialClusterState,
     initialize_log,
     load_or_create_identity,
-    write_seed_data,
+    write_restored_data,
 )
 from raftkv.storage.datadir import DiskSpaceReserve, lock_data_dir
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
-from raftkv.storage.segment import FILE_HEADER_BYTES, NO_SPACE_ADVICE, FileOwner, make_disk_failure_error
+from raftkv.storage.segment import FILE_HEADER_BYTES, NO_SPACE_ADVICE, OwningNode, make_disk_failure_error
 from raftkv.storage.snapshot_files import SnapshotStore
 from raftkv.storage.startup import open_storage
 from tests.support.storage.faulty_files import FaultyFiles, Room, TornWriteMode
@@ -159,7 +159,7 @@ class RunningOut(SimFileSystem):
 
 def restore_and_start(files: SimFileSystem) -> None:
     lock_data_dir(files, DIRECTORY)
-    write_seed_data(files, DIRECTORY, NODE, last_entry=position(1), cluster_ids=(), chunks=[b"data"])
+    write_restored_data(files, DIRECTORY, NODE, last_entry=position(1), cluster_ids=(), chunks=[b"data"])
     initialize_log(
         files, DIRECTORY, load_or_create_identity(files, DIRECTORY, NODE), InitialClusterState(CLUSTER, {})
     )
@@ -189,7 +189,7 @@ def test_only_a_failed_disk_has_the_exit_code_that_prevents_a_restart(code: int,
 
 def test_a_snapshot_uses_the_reserve_except_for_its_last_file() -> None:
     files = SimFileSystem(Random(0))
-    snapshots = SnapshotStore(files, DIRECTORY, FileOwner(CLUSTER, NODE))
+    snapshots = SnapshotStore(files, DIRECTORY, OwningNode(CLUSTER, NODE))
     snapshots.space_reserve.allocate()
     file_bytes = snapshots.space_reserve.file_sizes()[0]
     files.fill_disk(0)

@@ -29,7 +29,7 @@ HARD_STATES = st.builds(
     st.none() | st.just(NodeId("n1")) | st.just(NodeId("ü")),
 )
 COMMITS = st.builds(
-    r.CommitPayload, st.integers(0, 2**48 - 1), st.integers(0, 2**24 - 1), st.integers(0, 2**24 - 1)
+    r.CommitRecordPayload, st.integers(0, 2**48 - 1), st.integers(0, 2**24 - 1), st.integers(0, 2**24 - 1)
 )
 
 
@@ -54,14 +54,14 @@ def test_an_entry_byte_for_byte() -> None:
 
 
 def test_a_commit_is_one_unit_of_alignment() -> None:
-    encoded = r.encode_commit_record(1, r.CommitPayload(2**48 - 1, 2**24 - 1, 2**24 - 1))
+    encoded = r.encode_commit_record(1, r.CommitRecordPayload(2**48 - 1, 2**24 - 1, 2**24 - 1))
     assert len(encoded) == r.COMMIT_RECORD_BYTES == r.ALIGNMENT_BYTES
     assert r.SECTOR_BYTES % r.ALIGNMENT_BYTES == 0
     assert encoded[20:] == b"\xff" * 12
 
 
 @given(U32, ENTRIES, HARD_STATES, COMMITS)
-def test_round_trip(salt: int, one: Entry, hard_state: HardState, commit: r.CommitPayload) -> None:
+def test_round_trip(salt: int, one: Entry, hard_state: HardState, commit: r.CommitRecordPayload) -> None:
     incarnation = one.time_ms
     parts = [
         b"".join(r.encode_entry_parts(salt, one)),
@@ -114,7 +114,7 @@ def test_zeros_are_no_record() -> None:
 
 
 def test_commits_are_found_between_rubble() -> None:
-    commits = [r.encode_commit_record(9, r.CommitPayload(n, n, 0)) for n in (5, 6)]
+    commits = [r.encode_commit_record(9, r.CommitRecordPayload(n, n, 0)) for n in (5, 6)]
     data = b"\xff" * 64 + commits[0] + bytes(96) + commits[1] + b"\xff" * 7
     found = [(record.offset, commit.batch_number) for record, commit in r.find_commit_records(data, 32, 9)]
     assert found == [(64, 5), (192, 6)]
@@ -122,7 +122,7 @@ def test_commits_are_found_between_rubble() -> None:
 
 
 def test_only_sound_aligned_commits_of_this_segment_are_found() -> None:
-    commit = r.encode_commit_record(9, r.CommitPayload(5, 1, 0))
+    commit = r.encode_commit_record(9, r.CommitRecordPayload(5, 1, 0))
     assert list(r.find_commit_records(commit, 0, 8)) == []  # another segment's salt
     assert list(r.find_commit_records(b"\xff" * 16 + commit, 0, 9)) == []
     for at in range(len(commit)):

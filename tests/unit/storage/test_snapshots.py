@@ -16,7 +16,7 @@ from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.errors import FatalNodeError
 from raftkv.sim.world.files import PowerCut, SimFileSystem, TornWriteMode
 from raftkv.storage.disk import OsFileSystem
-from raftkv.storage.segment import FileOwner
+from raftkv.storage.segment import OwningNode
 from raftkv.storage.snapshot import (
     MAX_CHUNK_BYTES,
     SYNC_INTERVAL_BYTES,
@@ -29,7 +29,7 @@ from tests.support.scale import spread
 from tests.support.storage.faulty_files import FaultyFiles
 from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, position
 
-OWNER = FileOwner(CLUSTER, NODE)
+OWNER = OwningNode(CLUSTER, NODE)
 EXTRA = b"members"
 CHUNKS = [b"one", bytes(40), b"", b"three" * 9]
 LARGE = [bytes(SYNC_INTERVAL_BYTES), b"small"]
@@ -374,7 +374,7 @@ def test_another_node_s_snapshot_is_refused() -> None:
     files = SimFileSystem(Random(1))
     taken(snapshots(files))
     with pytest.raises(FatalNodeError, match="belongs to node 'n1', but this is node 'n2'"):
-        SnapshotStore(files, DIRECTORY, FileOwner(CLUSTER, NodeId("n2"))).open(META)
+        SnapshotStore(files, DIRECTORY, OwningNode(CLUSTER, NodeId("n2"))).open(META)
 
 
 def test_a_stream_is_the_file_byte_for_byte() -> None:

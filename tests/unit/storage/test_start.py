@@ -16,7 +16,7 @@ from raftkv.errors import FatalNodeError
 from raftkv.sim.world.files import PowerCut, SimFileSystem, TornWriteMode
 from raftkv.storage.manifest import MANIFEST_NAME
 from raftkv.storage.recovery import RecoveredLog
-from raftkv.storage.segment import FileOwner
+from raftkv.storage.segment import OwningNode
 from raftkv.storage.snapshot_files import SnapshotStore
 from raftkv.storage.startup import OpenedStorage, open_storage
 from tests.support.storage.machine import all_of, start, take
@@ -43,7 +43,7 @@ def node(last: int, *snapshots: int, drop: int = 0) -> SimFileSystem:
 
 
 def snapshots_in(files: SimFileSystem) -> SnapshotStore:
-    return SnapshotStore(files, DIRECTORY, FileOwner(CLUSTER, NODE))
+    return SnapshotStore(files, DIRECTORY, OwningNode(CLUSTER, NODE))
 
 
 def indexes(opened: OpenedStorage) -> list[int]:

@@ -10,7 +10,7 @@ from raftkv.consensus.types import NO_SNAPSHOT, Index, NodeId, SnapshotMeta
 from raftkv.errors import FatalNodeError
 from raftkv.sim.world.files import PowerCut, SimFileSystem, TornWriteMode
 from raftkv.storage.inspect import dump_wal
-from raftkv.storage.record import CommitPayload, RecordType, encode_commit_record
+from raftkv.storage.record import CommitRecordPayload, RecordType, encode_commit_record
 from raftkv.storage.recovery import RecoveredLog, WalRecoveryState
 from raftkv.storage.scan import SegmentScanner
 from raftkv.storage.segment import FILE_HEADER_BYTES, decode_segment_header, require_consecutive_segments
@@ -243,7 +243,7 @@ def strip_positions(files: SimFileSystem) -> None:
         first = next(scan.read_batches())
         kept = [record for record in first.records if record.type != RecordType.POSITION]
         raw = b"".join(data[record.offset : record.end] for record in kept)
-        commit = encode_commit_record(header.salt, CommitPayload(first.number, len(kept), 0))
+        commit = encode_commit_record(header.salt, CommitRecordPayload(first.number, len(kept), 0))
         file = files.create(path)
         file.append(data[:FILE_HEADER_BYTES] + raw + commit + data[first.commit_record.end :])
         file.sync()

@@ -15,7 +15,7 @@ from raftkv.errors import FatalNodeError
 from raftkv.storage.bootstrap import InitialClusterState, initialize_log, load_or_create_identity
 from raftkv.storage.inspect import verify_data_dir
 from raftkv.storage.recovery import RecoveredLog, WalRecoveryState, recover_wal
-from raftkv.storage.segment import FileOwner
+from raftkv.storage.segment import OwningNode
 from raftkv.storage.wal import Wal
 from tests.support.scale import examples
 from tests.support.storage.faulty_files import FaultyFiles, TornWriteMode
@@ -38,12 +38,12 @@ class WalModel(RuleBasedStateMachine):
         self.under_way: RecoveredLog | None = None  # with the batch that was written but not acknowledged
         identity = load_or_create_identity(self.files, DIRECTORY, NODE)
         initialize_log(self.files, DIRECTORY, identity, InitialClusterState(CLUSTER, {NodeId("n2"): "n2:1"}))
-        self.incarnation = recover_wal(self.files, DIRECTORY, FileOwner(CLUSTER, NODE)).incarnation
+        self.incarnation = recover_wal(self.files, DIRECTORY, OwningNode(CLUSTER, NODE)).incarnation
         self.start()
 
     def open(self) -> tuple[Wal, WalRecoveryState]:
         """Open the log with a manifest, as a node does."""
-        owner = FileOwner(CLUSTER, NODE)
+        owner = OwningNode(CLUSTER, NODE)
         recovery = recover_wal(self.files, DIRECTORY, owner)
         return Wal.open_for_append(self.files, DIRECTORY, owner, recovery, self.segment_bytes), recovery
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.base.resolver import CACHE_TTL_S, SharedResolver
+from raftkv.base.resolver import CACHE_TTL_S, SharedDnsResolver
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
 from raftkv.server.bootstrap.discovery import _warm_dns_cache, open_http_discovery
@@ -46,7 +46,7 @@ def dns(monkeypatch: pytest.MonkeyPatch) -> FakeDns:
 async def resolve(host: str) -> str | None:
     try:
         async with asyncio.timeout(2):
-            return (await SharedResolver().resolve(host, 80))[0]["host"]
+            return (await SharedDnsResolver().resolve(host, 80))[0]["host"]
     except OSError:
         return None
 

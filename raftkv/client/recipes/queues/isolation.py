@@ -2,8 +2,8 @@
 
 The cluster decides which jobs are suspect (``must_run_alone`` in ``database/queues/view.py``).
 
-All workers of a client share one ``WorkerLock``. They hold it in shared mode while waiting for or running a
-job, and upgrade it to exclusive mode to run a job alone.
+All workers of a client share one ``JobIsolationLock``. They hold it in shared mode while waiting for or
+running a job, and upgrade it to exclusive mode to run a job alone.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ T = TypeVar("T")
 _UPGRADE_TIMEOUT_S = 600.0
 
 
-class WorkerLock:
+class JobIsolationLock:
     """A shared lock held by active workers, which one holder can upgrade to exclusive mode. Thread-safe.
 
     A ``holder`` is any object that identifies one acquisition of the lock.

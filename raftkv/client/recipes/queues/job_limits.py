@@ -12,7 +12,7 @@ from __future__ import annotations
 from itertools import count
 
 from raftkv.client.recipes.lifecycle import StoppableActivity
-from raftkv.client.recipes.queues.isolation import WorkerLock
+from raftkv.client.recipes.queues.isolation import JobIsolationLock
 from raftkv.client.runtime.interface import Runtime
 
 # With several queues, a burst ends after this many jobs, or with the first job to finish after this time.
@@ -33,7 +33,7 @@ class JobBurst:
         self,
         runtime: Runtime,
         activity: StoppableActivity,
-        worker_lock: WorkerLock,
+        worker_lock: JobIsolationLock,
         queue_count: int,
         worker_max_jobs: float,
     ) -> None:

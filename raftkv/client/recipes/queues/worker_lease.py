@@ -20,13 +20,13 @@ from raftkv.client.calls.queues import QueueApiClient
 from raftkv.client.forks import CLONE_SUSPECTED_AFTER_S
 from raftkv.client.recipes.permissions import annotate_permission_error
 from raftkv.client.requests import Request, build_query
-from raftkv.client.runtime.interface import Notifier, Runtime, StepSchedule, Task
+from raftkv.client.runtime.interface import NextStepTiming, Notifier, Runtime, Task
 from raftkv.errors import JobLost, RaftkvError
 
 # A job that was never received is released by the second periodic reconciliation that finds it.
 RECONCILE_INTERVAL_S = 2.0
 # Reconciliations share a thread pool, and may wait for a free thread indefinitely.
-_RECONCILE_DELAY = StepSchedule(delay_s=RECONCILE_INTERVAL_S, max_delay_s=inf, pool_key="worker leases")
+_RECONCILE_DELAY = NextStepTiming(delay_s=RECONCILE_INTERVAL_S, max_delay_s=inf, pool_key="worker leases")
 
 _MAX_HOST_CHARACTERS = 50
 
@@ -171,7 +171,7 @@ class WorkerLease:
             not self._references and abs(time.time() - self._last_used_at_wall_s) >= CLONE_SUSPECTED_AFTER_S
         )
 
-    async def _run_periodic_maintenance(self) -> StepSchedule | None:
+    async def _run_periodic_maintenance(self) -> NextStepTiming | None:
         """Revoke or reconcile the lease. Return when to run again, or None to stop."""
         if self._is_idle or self._is_retired:
             await self.revoke_if_unused()

@@ -15,7 +15,7 @@ from raftkv.backup.continuous import objects
 from raftkv.backup.continuous.bucket import BackupBucket
 from raftkv.backup.continuous.maintenance import MAINTENANCE_INTERVAL_S, BackupMaintenance
 from raftkv.backup.continuous.metrics import BackupMetrics
-from raftkv.backup.continuous.retention import RetentionManager
+from raftkv.backup.continuous.retention import RetentionPeriodTracker
 from raftkv.backup.continuous.warning_throttle import WarningThrottle
 from raftkv.backup.errors import DestinationFull
 from tests.support.backup.world import HOME_ID, HOUR_MS, World, copy, written
@@ -43,7 +43,7 @@ class Kept(World):
         self.messages: list[str] = []
 
     def start(self, retain_s: float | None = 1e6, *, copies: bool = True) -> None:
-        retention = RetentionManager(self.bucket, self.messages.append, self.warnings.append)
+        retention = RetentionPeriodTracker(self.bucket, self.messages.append, self.warnings.append)
         retention.initialize(retain_s)
         self.running = self.copier(copies=copies)
         self.keeper = BackupMaintenance(
