@@ -66,7 +66,7 @@ def execute_membership_step(
     match step:
         case steps.FenceGroup():
             # Another cluster has replaced this group, so it must stop serving.
-            _update_membership(state, group.membership._replace(status=GroupMembershipStatus.REPLACED))
+            _set_store_membership(state, group.membership._replace(status=GroupMembershipStatus.REPLACED))
             return None
         case steps.SwitchHomeCluster():
             return _switch_home_cluster(state, group.membership, home_cluster_id, step)
@@ -192,7 +192,7 @@ def _initialize_group_state(
     state.shards = GroupShardState(membership, [initial_shard] * SHARDS)
     leases.first_sharded_id = membership.first_sharded_lease_id
     leases.next_id = max(leases.next_id, membership.first_sharded_lease_id)
-    _update_membership(state, membership)
+    _set_store_membership(state, membership)
     return None
 
 
@@ -217,7 +217,9 @@ def _switch_home_cluster(
             or current.home_cluster_id != step.former_home_cluster_id
         ):
             return "another home cluster has claimed the group in the meantime"
-        _update_membership(state, current._replace(home_cluster_id=home_cluster_id, store_id=step.store_id))
+        _set_store_membership(
+            state, current._replace(home_cluster_id=home_cluster_id, store_id=step.store_id)
+        )
     _advance_revision_and_lease_ids(state, step.start_revision)
     return None
 
@@ -254,7 +256,7 @@ def _confirm_group(
         )
     for shard, shard_state in enumerate(confirmed_shards):
         group.set_shard_state(shard, shard_state)
-    _update_membership(state, group.membership._replace(status=GroupMembershipStatus.MEMBER))
+    _set_store_membership(state, group.membership._replace(status=GroupMembershipStatus.MEMBER))
     # Resume the leases that predate sharding (``NO_SHARD``), and those in served shards.
     served_shards = [shard for shard in range(SHARDS) if group.served_shard_flags[shard]]
     for shard in (NO_SHARD, *served_shards):
@@ -270,11 +272,11 @@ def _leave_sharded_store(state: MachineState, group: GroupShardState) -> str | N
     if group.is_member:
         state.timeline.start_history_at(state.store.revision)
         state.store.history.compact(state.store.revision)
-    _update_membership(state, group.membership._replace(status=GroupMembershipStatus.REMOVED))
+    _set_store_membership(state, group.membership._replace(status=GroupMembershipStatus.REMOVED))
     return None
 
 
-def _update_membership(state: MachineState, membership: GroupMembership) -> None:
+def _set_store_membership(state: MachineState, membership: GroupMembership) -> None:
     assert state.shards is not None
     store = state.store
     state.shards.set_membership(
