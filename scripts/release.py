@@ -99,7 +99,8 @@ def release(
     repository: Path, version: str, *, dry_run: bool, write_samples: Callable[[Path, Path], None] = run_nodes
 ) -> None:
     """Make the release. Raises ``ReleaseError`` if it can't be made."""
-    wanted, before = number(version), released(repository)
+    wanted = number(version)
+    before = released(repository)
     if before and wanted <= number(before[-1]):
         raise ReleaseError(f"{version} must be above the last release, {before[-1]}")
     if dirty := git(repository, "status", "--porcelain"):

@@ -35,7 +35,8 @@ def report(packages: list[dict[str, Any]]) -> int:
 def main() -> int:
     options = ("--require-hashes", "--disable-pip", "--progress-spinner=off", "--format=json")
     with tempfile.TemporaryDirectory(prefix="raftkv-audit-") as directory:
-        wanted, found = Path(directory, "requirements.txt"), Path(directory, "found.json")
+        wanted = Path(directory, "requirements.txt")
+        found = Path(directory, "found.json")
         wanted.write_text(sys.stdin.read())
         command = [sys.executable, "-m", "pip_audit", *options, "-r", str(wanted), "-o", str(found)]
         try:

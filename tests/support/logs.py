@@ -15,7 +15,8 @@ from raftkv.base.logs import redirect_logs
 @contextmanager
 def capture_logs() -> Iterator[list[MutableMapping[str, Any]]]:
     """All messages of this process within the block, of any level: their text is ``event``."""
-    capture, logger = LogCapture(), logging.getLogger("raftkv")
+    capture = LogCapture()
+    logger = logging.getLogger("raftkv")
     level = logger.level
     logger.setLevel(logging.DEBUG)
     try:

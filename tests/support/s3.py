@@ -16,7 +16,8 @@ from raftkv.launcher import reserve_ports
 from tests.support.waiting import block_until
 
 BUCKET = "s3://backups"
-_USER, _PASSWORD = "raftkv", "only-for-tests"
+_USER = "raftkv"
+_PASSWORD = "only-for-tests"
 
 
 @contextmanager

@@ -69,7 +69,8 @@ class MemoryLoop(VirtualLoop):
     def run_until(self, condition: Callable[[], object], within_s: float = inf) -> None:
         """Run until ``condition`` holds. Raises ``TimeoutError`` if it can't, or takes over ``within_s``."""
         assert not self.is_running(), "An async test must use await, and can't block"
-        deadline_ms, hooks = self.world.now_ms + 1000 * within_s, sys.get_asyncgen_hooks()
+        deadline_ms = self.world.now_ms + 1000 * within_s
+        hooks = sys.get_asyncgen_hooks()
         last_event = self.world.executed_event_count + _MAX_EVENTS
         sys.set_asyncgen_hooks(self._generators.add, self._close_generator)
         try:

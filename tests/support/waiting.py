@@ -13,7 +13,8 @@ T = TypeVar("T")
 # This only turns a hang into a failure. Nothing that a test waits for takes nearly as long.
 DEADLINE_S = 120.0
 
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.001, 0.05
+_FIRST_PAUSE_S = 0.001
+_LONGEST_PAUSE_S = 0.05
 
 
 @overload
@@ -47,7 +48,8 @@ def block_until(condition: Callable[[], T | None], what: str = "") -> T:
 
 
 def _pauses(now_s: Callable[[], float], what: str, within_s: float) -> Iterator[float]:
-    deadline_s, pause_s = now_s() + within_s, _FIRST_PAUSE_S
+    deadline_s = now_s() + within_s
+    pause_s = _FIRST_PAUSE_S
     while now_s() < deadline_s:
         yield pause_s
         pause_s = min(1.5 * pause_s, _LONGEST_PAUSE_S)

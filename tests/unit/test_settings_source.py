@@ -104,7 +104,8 @@ def test_the_first_source_wins_whichever_alias_is_used(
     monkeypatch: pytest.MonkeyPatch, ours: int, theirs: int, is_first: bool
 ) -> None:
     """pydantic-settings 2.16.4 merges sources by name, and pydantic then prefers the first alias."""
-    workers, host = ("n_workers", "threads"), ("host", "server")
+    workers = ("n_workers", "threads")
+    host = ("host", "server")
     monkeypatch.setenv(workers[theirs], "2")
     monkeypatch.setenv(f"TEST_db__{host[theirs]}", "environment")
     monkeypatch.setenv("TEST_db__port", "7")

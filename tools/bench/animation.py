@@ -21,8 +21,10 @@ from tests.support.pages import DOCS
 from tools.bench.common.harness import RunError, run_main, say
 
 TARGET = DOCS / "images" / "failover.gif"
-FRAME_S, SCENE_S = 0.4, 5
-HEALTHY, DEGRADED = "1 more node may fail", "No more nodes may fail"
+FRAME_S = 0.4
+SCENE_S = 5
+HEALTHY = "1 more node may fail"
+DEGRADED = "No more nodes may fail"
 
 # These rules hide the parts whose size varies, and make room for the caption.
 STYLE = """

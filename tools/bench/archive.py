@@ -20,9 +20,14 @@ from tools.bench.common.process_stats import resident_bytes
 from tools.bench.common.stores import write_keys
 from tools.bench.common.wrk import require_tools, run_wrk
 
-LEAST_RATE, MOST_MEMORY, MOST_TIME = 0.85, 1.1, 2.0
-KEYS, VALUE_BYTES, CONNECTIONS = 10_000, 64, 64
-FEW_CHANGES, VERSIONS = 100_000, 10
+LEAST_RATE = 0.85
+MOST_MEMORY = 1.1
+MOST_TIME = 2.0
+KEYS = 10_000
+VALUE_BYTES = 64
+CONNECTIONS = 64
+FEW_CHANGES = 100_000
+VERSIONS = 10
 # NB: by default, the log in memory grows by 64 MiB between snapshots, whatever the archive does.
 GROWING = ("--archive-bytes", str(16 << 30), "--snapshot-bytes", str(4 << 20), "--snapshot-margin-bytes", "0")
 
@@ -71,14 +76,16 @@ async def grow(cluster: Cluster, key: str, changes: int) -> Size:
         reply = await cluster.request("GET", node, f"/v1/history?key={key}")
         times_ms.append((time.perf_counter() - began) * 1000)
         assert len(reply.body["versions"]) == VERSIONS, reply
-    status, memory_bytes = await cluster.running_status(node), resident_bytes(node.pid)
+    status = await cluster.running_status(node)
+    memory_bytes = resident_bytes(node.pid)
     return Size(status["revision"], status["archive"]["bytes"], memory_bytes, statistics.median(times_ms))
 
 
 async def compare_sizes(options: argparse.Namespace) -> tuple[str, list[str]]:
     """Returns the table, and the missed goals."""
     async with running_cluster(options.directory, size=1, options=GROWING) as cluster:
-        few, many = await grow(cluster, "few", FEW_CHANGES), await grow(cluster, "many", options.changes)
+        few = await grow(cluster, "few", FEW_CHANGES)
+        many = await grow(cluster, "many", options.changes)
     table = "| changes | on disk | memory | one key's history |\n|---:|---:|---:|---:|\n"
     for size in (few, many):
         table += (
@@ -94,7 +101,8 @@ async def compare_sizes(options: argparse.Namespace) -> tuple[str, list[str]]:
 
 async def run(options: argparse.Namespace) -> int:
     require_tools(wrk="wrk")
-    tables, missed = [], []
+    tables = []
+    missed = []
     for compare, is_wanted in ((compare_puts, options.repetitions), (compare_sizes, options.changes)):
         if is_wanted:
             table, missed_here = await compare(options)

@@ -96,7 +96,8 @@ async def measure(
 
 
 async def measure_read_your_writes(leader: Node, follower: Node, count: int) -> ReadYourWrites:
-    write_ms, read_ms = [], []
+    write_ms = []
+    read_ms = []
     async with aiohttp.ClientSession() as session:
         for number in range(count):
             value = b"%d" % number

@@ -94,7 +94,8 @@ async def send(node: Node, request: Costly) -> int:
 
 async def measure(cluster: Cluster, sizes: Sizes, delays_ms: dict[str, list[float]]) -> list[str]:
     """Send every kind of request, and add how long others were delayed. Return what else went wrong."""
-    leader, before = await cluster.leader(), await terms(cluster)
+    leader = await cluster.leader()
+    before = await terms(cluster)
     async with cluster.session.put(f"{leader.url}/v1/kv/first") as response:
         revision = (await response.json())["revision"]
     requests = [

@@ -92,7 +92,8 @@ def thread_seconds(pid: int) -> dict[int, float]:
 
 async def profile(cluster: Cluster, operation: str, seconds: int, directory: Path) -> Profile:
     leader = await cluster.leader()
-    nodes, urls = [leader, *cluster.others(leader)], [leader.url]
+    nodes = [leader, *cluster.others(leader)]
+    urls = [leader.url]
     request = ("raftkv", operation, str(KEYS), str(VALUE_BYTES))
     await run_wrk(urls, request, CONNECTIONS, WARM_UP_S)
     # First without py-spy, which pauses the process for each sample.

@@ -23,10 +23,13 @@ from tools.bench.common.process_stats import cpu_seconds
 from tools.bench.common.wrk import require_tools, run_wrk
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGES, KILLS, PAIRS = 10, 5, 15
+PAGES = 10
+KILLS = 5
+PAIRS = 15
 POLL_S = 0.5  # as in model.js
 SETTLE_S = 4  # until the page has heard of a fault from all nodes
-NOISE_PERCENT, NOISE_RATIO = 0.5, 0.95
+NOISE_PERCENT = 0.5
+NOISE_RATIO = 0.95
 UNTIL_SHOWN = """(name) => new Promise((resolve) => setInterval(
   () => document.querySelector(".node.unreachable .name")?.textContent === name && resolve(), 10))"""
 
@@ -39,7 +42,8 @@ def opened(browser: Browser, cluster: LocalCluster) -> Page:
 
 
 def seconds_until_shown(page: Page, cluster: LocalCluster) -> float:
-    leader, killed_s = cluster.leader(), time.monotonic()
+    leader = cluster.leader()
+    killed_s = time.monotonic()
     leader.kill()
     page.evaluate(UNTIL_SHOWN, leader.name)
     took_s = time.monotonic() - killed_s

@@ -43,7 +43,8 @@ class SiteNetwork(NamespaceNetwork):
 
     def add_site(self, name: str, hosts: Sequence[Host], delay_ms: float, stack: ExitStack) -> None:
         """Move ``hosts`` behind a link that delays each direction. Closing ``stack`` ends its processes."""
-        near, far = f"{name}near", f"{name}far"
+        near = f"{name}near"
+        far = f"{name}far"
         self._at_bridge(f"link add {name} up type bridge")
         for tap, bridge in ((near, name), (far, "bridge")):
             self._at_bridge(f"tuntap add {tap} mode tap")
@@ -67,7 +68,9 @@ class SiteNetwork(NamespaceNetwork):
         )
 
     def _link_directly(self, host: Host) -> None:
-        link, namespace, own_ip = self._namespace(host), self._namespace(host), f"{self._subnet}.1"
+        link = self._namespace(host)
+        namespace = self._namespace(host)
+        own_ip = f"{self._subnet}.1"
         _ip(f"link add {link} up type veth peer name direct netns {namespace}")
         _ip(f"-n {namespace} link set direct up")
         _ip(f"-n {namespace} route add {own_ip} dev direct src {host.ip}")

@@ -19,7 +19,8 @@ from tools.bench.common.harness import Host, finish, make_parser, run_main, runn
 from tools.bench.common.stores import write_keys
 from tools.bench.common.wrk import output_of, require_tools
 
-GOAL_S, GOAL_MB = 60, 1500
+GOAL_S = 60
+GOAL_MB = 1500
 
 
 async def checksum(url: str) -> str:
@@ -35,17 +36,20 @@ def peak_mb(pid: int) -> float:
 async def run(options: argparse.Namespace) -> int:
     missed = []
     async with running_etcd_cluster(options.directory, [Host()]) as etcd:
-        url, file = etcd.nodes[0].url, str(etcd.directory / "etcd.db")
+        url = etcd.nodes[0].url
+        file = str(etcd.directory / "etcd.db")
         say(f"Writing {options.keys:,} keys to etcd")
         await write_keys("etcd", url, options.keys, options.value_bytes)
         await output_of(["etcdctl", "--endpoints", url, "snapshot", "save", file])
         for source in (["etcd-snapshot", file], ["etcd", url, "--no-follow"]):
             async with running_cluster(options.directory) as cluster:
-                began_s, endpoints = time.monotonic(), ",".join(node.url for node in cluster.nodes)
+                began_s = time.monotonic()
+                endpoints = ",".join(node.url for node in cluster.nodes)
                 process = await asyncio.create_subprocess_exec(
                     *PROGRAM, "import", *source, "--endpoints", endpoints
                 )
-                failed, took_s = await process.wait(), time.monotonic() - began_s
+                failed = await process.wait()
+                took_s = time.monotonic() - began_s
                 checksums = {await checksum(node.url) for node in (*etcd.nodes, *cluster.nodes)}
                 ended_mb = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss * 1.024e-3
                 most_mb = max(ended_mb, *(peak_mb(node.pid) for node in cluster.nodes))

@@ -76,7 +76,8 @@ def show(what: str, runs: Sequence[Run]) -> float:
 
 async def run(options: argparse.Namespace) -> int:
     async with running_groups(options.directory, 2) as clusters:
-        home, rate = clusters[0], options.rate / 2
+        home = clusters[0]
+        rate = options.rate / 2
         say(f"Load average: {load_average():.1f}")
         await write_keys("raftkv", home.nodes[0].url, options.keys, options.value_bytes)
         quiet_ms = show("without moves", await load(clusters, rate, asyncio.sleep(options.quiet)))

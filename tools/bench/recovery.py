@@ -26,7 +26,11 @@ from tools.bench.common.harness import finish, make_parser, run_main, running_cl
 from tools.bench.workloads.client_program import in_tasks, in_threads
 
 PROCESSES = {"tasks": 1, "threads": 1, "processes": 16}
-CAPACITY_S, BEFORE_S, PAUSE_S, RECOVERY_S, AFTER_S = 3, 4, 8, 20, 4
+CAPACITY_S = 3
+BEFORE_S = 4
+PAUSE_S = 8
+RECOVERY_S = 20
+AFTER_S = 4
 RUN_S = BEFORE_S + PAUSE_S + RECOVERY_S + AFTER_S
 LOCK_TTL_S = 30
 
@@ -37,7 +41,8 @@ CAPACITY_TASKS = 256
 MAX_THREADS = 2000
 
 # The median latency of a second is normal up to this multiple of that before the pause, or up to this time.
-NORMAL_FACTOR, NORMAL_S = 3, 0.05
+NORMAL_FACTOR = 3
+NORMAL_S = 0.05
 
 HEAD = (
     "| callers | calls/s offered | failed calls | until normal, s | latency, ms: before | after "
@@ -119,7 +124,8 @@ def capacity(urls: list[str], mode: str) -> float:
 
 
 async def measure(mode: str, options: argparse.Namespace) -> list[Load]:
-    loop, count = asyncio.get_running_loop(), PROCESSES[mode]
+    loop = asyncio.get_running_loop()
+    count = PROCESSES[mode]
     async with running_cluster(options.directory) as cluster:
         urls = [node.url for node in cluster.nodes]
         with ProcessPoolExecutor(count, get_context("spawn")) as pool:
@@ -154,7 +160,8 @@ def judge(mode: str, loads: Sequence[Load]) -> tuple[str, list[str]]:
     for call in calls:
         latencies_s[int(call.due_s)].append(call.latency_s)
     medians_s = [statistics.median(latencies_s[second]) for second in sorted(latencies_s)]
-    before_s, after_s = statistics.median(medians_s[:BEFORE_S]), statistics.median(medians_s[-AFTER_S:])
+    before_s = statistics.median(medians_s[:BEFORE_S])
+    after_s = statistics.median(medians_s[-AFTER_S:])
     slow = [second for second, each in enumerate(medians_s) if each > max(NORMAL_S, NORMAL_FACTOR * before_s)]
     failed = [int(call.due_s) for call in calls if call.has_failed]
     recovery_s = max(0, max(slow + failed, default=0) + 1 - BEFORE_S - PAUSE_S)
@@ -178,7 +185,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     if options.write and options.only:
         parser.error("--write publishes the whole table: leave out --only")
-    report, violations = [HEAD], []
+    report = [HEAD]
+    violations = []
     for mode in [options.only] if options.only else PROCESSES:
         row, missed = judge(mode, asyncio.run(measure(mode, options)))
         report.append(row)

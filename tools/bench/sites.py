@@ -98,7 +98,8 @@ async def lead(cluster: Cluster, node: Node) -> None:
 
 
 async def measure_latencies(cluster: Cluster, requests: int) -> Column:
-    leader, far = cluster.nodes[0], cluster.nodes[-1]
+    leader = cluster.nodes[0]
+    far = cluster.nodes[-1]
     await lead(cluster, leader)
     term = (await cluster.running_status(leader))["term"]
     column: Column = {}

@@ -37,7 +37,9 @@ from tools.bench.common.harness import (
 from tools.bench.common.open_loop import percentile
 from tools.bench.common.process_stats import load_average, resident_bytes
 
-GOAL_P99_MS, GOAL_RESTART_S, GOAL_MEMORY_MB = 50.0, 15.0, 700.0
+GOAL_P99_MS = 50.0
+GOAL_RESTART_S = 15.0
+GOAL_MEMORY_MB = 700.0
 VALUE_BYTES = 64
 BATCH_KEYS = 500
 SNAPSHOT_TIMEOUT_S = 60
@@ -102,9 +104,11 @@ async def write_load(
     cluster: Cluster, number: int, latencies: Latencies, options: argparse.Namespace
 ) -> None:
     """Write random keys at a fixed rate, or slower if responses take longer than the interval."""
-    session, node = cluster.session, cluster.nodes[number % len(cluster.nodes)]
+    session = cluster.session
+    node = cluster.nodes[number % len(cluster.nodes)]
     interval_s = options.writers / options.rate
-    rng, due_s = random.Random(number), time.perf_counter()
+    rng = random.Random(number)
+    due_s = time.perf_counter()
     while True:
         due_s = max(due_s + interval_s, time.perf_counter())
         await asyncio.sleep(due_s - time.perf_counter())
@@ -173,7 +177,8 @@ def steps(cluster: Cluster, rounds: int) -> Iterator[tuple[str, list[Node]]]:
 
 async def measure(cluster: Cluster, options: argparse.Namespace) -> list[str]:
     """Print latencies without and with snapshots. Return missed goals."""
-    puts, probes = Latencies(), Latencies()
+    puts = Latencies()
+    probes = Latencies()
     tasks = [asyncio.create_task(probe(cluster.session, node, probes)) for node in cluster.nodes]
     for number in range(options.writers):
         tasks.append(asyncio.create_task(write_load(cluster, number, puts, options)))

@@ -36,7 +36,8 @@ class Timer:
 
     def print(self, what: str, commands: int = 0) -> None:
         each = f"{1e6 * sum(self.calls_s) / commands:7.2f} us per key, " if commands else ""
-        total, longest = sum(self.calls_s), 1e3 * max(self.calls_s)
+        total = sum(self.calls_s)
+        longest = 1e3 * max(self.calls_s)
         print(f"{what:<44} {each}{total:6.2f} s in total, longest {longest:7.2f} ms", flush=True)
 
 
@@ -66,7 +67,8 @@ class Bench:
 
     def export(self, what: str, writes: int) -> list[bytes]:
         """Export all chunks, with so many writes after each."""
-        timer, chunks = Timer(), []
+        timer = Timer()
+        chunks = []
         export = self.machine.export()
         while (chunk := timer.call(next, export, None)) is not None:
             chunks.append(chunk)
@@ -77,7 +79,10 @@ class Bench:
 
     def restore(self, chunks: list[bytes]) -> None:
         """Restore into the same machine, which also frees its previous state, in steps."""
-        restorer, feed, finish, free = self.machine.create_restorer(), Timer(), Timer(), Timer()
+        restorer = self.machine.create_restorer()
+        feed = Timer()
+        finish = Timer()
+        free = Timer()
         for chunk in chunks:
             feed.call(restorer.feed, chunk)
         feed.print("restore")

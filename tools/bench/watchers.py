@@ -103,7 +103,8 @@ async def measure_puts(leader: Node, options: argparse.Namespace) -> Run:
 
 
 async def compare_idle(leader: Node, options: argparse.Namespace) -> None:
-    before_bytes, before_cpu = resident_bytes(leader.pid), await idle_percent(leader, options.idle_seconds)
+    before_bytes = resident_bytes(leader.pid)
+    before_cpu = await idle_percent(leader, options.idle_seconds)
     async with watching(leader, options.watchers) as watchers:
         after_bytes = resident_bytes(leader.pid)
         after_cpu = await idle_percent(leader, options.idle_seconds)

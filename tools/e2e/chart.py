@@ -116,7 +116,8 @@ class Writer:
 
     def _write(self) -> None:
         while not self._stop.wait(WRITE_PAUSE_S):
-            key, began = f"{self._prefix}{time.time_ns()}", time.time()
+            key = f"{self._prefix}{time.time_ns()}"
+            began = time.time()
             try:
                 self._client.put(key, key)
             except RaftkvError as error:
@@ -140,7 +141,9 @@ class Steps:
     """Each public method is a step."""
 
     def __init__(self, shell: Shell, writer: Writer, image: str) -> None:
-        self._shell, self._writer, self._image = shell, writer, image
+        self._shell = shell
+        self._writer = writer
+        self._image = image
 
     def update(self) -> None:
         before = self._pods()
@@ -292,7 +295,8 @@ class Steps:
 
     def _check_restored(self, moment: float, began: float, ended: float) -> None:
         """Check that the writes after ``moment`` are gone, and forget what the restore may have undone."""
-        writer, stored = self._writer, self._writer.stored()
+        writer = self._writer
+        stored = self._writer.stored()
         for key, (first, last) in list(writer.acknowledged.items()):
             assert not (first > moment and last < began and key in stored), (
                 f"{key} was written after the moment"
@@ -334,7 +338,8 @@ def _minio(shell: Shell) -> Iterator[str]:
     with socket.socket(type=socket.SOCK_DGRAM) as route:
         route.connect((shell.json("kubectl get pod raftkv-0")["status"]["podIP"], 8000))
         host, (port,) = route.getsockname()[0], reserve_ports(1)
-    bucket, password = shell.directory / "minio" / "backups", secrets.token_hex(16)
+    bucket = shell.directory / "minio" / "backups"
+    password = secrets.token_hex(16)
     bucket.mkdir(parents=True)
     (shell.directory / "s3.env").write_text(
         f"AWS_ACCESS_KEY_ID=raftkv\nAWS_SECRET_ACCESS_KEY={password}\nAWS_REGION=us-east-1\n"
@@ -370,7 +375,8 @@ def _client_factory(shell: Shell) -> Callable[[], Client]:
     credentials, variables = commands("Connect a client")
     shell.run(credentials)
     found = dict(re.findall(r"RAFTKV_(\w+)=(.*)", shell.run(f"{variables}env")))
-    ca, token = shell.directory / found["CA"], shell.directory / found["TOKEN_FILE"]
+    ca = shell.directory / found["CA"]
+    token = shell.directory / found["TOKEN_FILE"]
     return partial(Client, found["ENDPOINTS"], ca=ca, token=token)
 
 
@@ -388,7 +394,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error(f"there is no step {min(unknown)}: choose from {', '.join(STEPS)}")
     if missing := [name for name in ("kubectl", "helm", "minio") if shutil.which(name) is None]:
         parser.error(f"install {' and '.join(missing)} first")
-    steps, violations = options.steps or STEPS, []
+    steps = options.steps or STEPS
+    violations = []
     with ExitStack() as stack:
         directory = make_directory(options.directory)
         stack.callback(shutil.rmtree, directory)

@@ -22,7 +22,8 @@ async def check(client: Build, nodes: Build, directory: Path | None) -> None:
 
 
 async def run(options: argparse.Namespace) -> None:
-    old, new = Build.of_last_release(), Build.of_checkout()
+    old = Build.of_last_release()
+    new = Build.of_checkout()
     if options.only != "new-client":
         await check(old, new, options.directory)
     if options.only != "old-client":

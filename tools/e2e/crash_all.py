@@ -96,7 +96,8 @@ async def running_trial(
 ) -> AsyncIterator[Trial]:
     """Start a cluster of ``program``. If its data is kept, so are the images of its disks."""
     root = make_directory(options.directory)
-    mounts, disks = ExitStack(), list[LoopDisk]()
+    mounts = ExitStack()
+    disks = list[LoopDisk]()
 
     def prepare(nodes: Sequence[Node]) -> None:
         for node in nodes:
@@ -142,7 +143,8 @@ async def run(options: argparse.Namespace) -> int:
         await run_control(options)
     violations: list[str] = []
     async with running_trial(options, PROGRAM, SMALL_FILES) as trial:
-        cluster, writes = trial.cluster, trial.writes
+        cluster = trial.cluster
+        writes = trial.writes
         for number in range(1, options.rounds + 1):
             acknowledged = await trial.crash_under_load(number)
             restart_ms = await trial.restart()

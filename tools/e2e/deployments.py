@@ -82,7 +82,8 @@ class Workers:
     """Half of them are blocking, and half asynchronous."""
 
     def __init__(self, count: int, urls: str, port: int) -> None:
-        self._count, self._arguments = count, (urls, str(port))
+        self._count = count
+        self._arguments = (urls, str(port))
         self._running: list[Process] = []
         self.violations: list[str] = []
 
@@ -135,7 +136,9 @@ async def deploy(
     client: AsyncClient, service: Service, workers: Workers, options: argparse.Namespace
 ) -> list[str]:
     """Returns the ids of the jobs."""
-    queue, ids, is_enough = client.queue("mail"), list[str](), asyncio.Event()
+    queue = client.queue("mail")
+    ids = list[str]()
+    is_enough = asyncio.Event()
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(produce(queue, ids, is_enough))
         for number in range(options.restarts + 1):

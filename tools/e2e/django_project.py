@@ -28,7 +28,8 @@ class Project:
     def __init__(
         self, programs: Programs, python: str, endpoints: str, database_port: int, tasks: Path
     ) -> None:
-        self._programs, self._python = programs, str(programs.directory / "venv/bin/python")
+        self._programs = programs
+        self._python = str(programs.directory / "venv/bin/python")
         programs.run(*UV, "venv", "--python", python, "venv")
         self.install(f"--editable={ROOT}[django]", "psycopg==3.3.11")
         programs.run(self._python, "-m", "django", "startproject", "shop", ".")

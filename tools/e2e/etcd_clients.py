@@ -56,7 +56,8 @@ async def until_reported(program: Program, report: str) -> None:
 
 class Trial:
     def __init__(self, cluster: Cluster, programs: Programs) -> None:
-        self.cluster, self.programs = cluster, programs
+        self.cluster = cluster
+        self.programs = programs
         self.survivor, *self.victims = cluster.nodes
         self.watchers: dict[str, Program] = {}
         self.pairs: dict[str, tuple[Program, Program]] = {}  # one holds, the other waits
@@ -85,7 +86,8 @@ class Trial:
             await asyncio.sleep(0.02)
 
     async def kill_as_leader(self, node: Node) -> None:
-        session, leader = self.cluster.session, await self.cluster.leader()
+        session = self.cluster.session
+        leader = await self.cluster.leader()
         status = await etcd_call(session, node.url, "/v3/maintenance/status", {})
         target = {"targetID": status["header"]["member_id"]}
         await etcd_call(session, leader.url, "/v3/maintenance/transfer-leadership", target)

@@ -24,7 +24,8 @@ from tools.e2e.postgres import Postgres
 from tools.e2e.programs import Programs
 
 MODULE = Path(__file__).parent / "clients/invoice_tasks.py"
-TASKS, OUTAGE_S = 300, 10
+TASKS = 300
+OUTAGE_S = 10
 QUEUE = "django.default"
 
 # With these timeouts, a busy browser causes no elections, which would raise other alerts.

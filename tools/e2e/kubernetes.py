@@ -129,7 +129,8 @@ async def fill(server: ApiServer, names: Sequence[str]) -> None:
 
 
 async def check_contents(server: ApiServer, names: Sequence[str]) -> None:
-    found, cursor = [], ""
+    found = []
+    cursor = ""
     while cursor is not None:
         page = await server.list(limit="50", **{"continue": cursor})
         for item in page["items"]:
@@ -184,7 +185,8 @@ async def watch_across_failover(server: ApiServer, cluster: Cluster) -> int:
 
 
 def plan_cluster(options: argparse.Namespace) -> Cluster:
-    directory, issued = make_directory(options.directory), node_files()
+    directory = make_directory(options.directory)
+    issued = node_files()
     nodes = StandaloneNode.plan_cluster(directory, 3, options=["--client-cert-auth"])
     for node in nodes:
         node.tls = issued.certificate, issued.key, issued.ca

@@ -17,9 +17,12 @@ from raftkv import AsyncClient, Put
 from raftkv.state_machine.store.slices import batched
 from tools.bench.common.harness import Cluster, finish, make_parser, run_main, running_cluster, say
 
-PREFIX, OF_ETCD = "k/", {"key": "ay8=", "range_end": "azA="}
+PREFIX = "k/"
+OF_ETCD = {"key": "ay8=", "range_end": "azA="}
 WAYS = ("REST", "etcd", "keys with TTLs", "revocation", "expiry")
-OTHERS_TTL_S, EXPIRY_S, MAX_TTLS = 1, 5, 190_000
+OTHERS_TTL_S = 1
+EXPIRY_S = 5
+MAX_TTLS = 190_000
 
 
 async def fill(client: AsyncClient, way: str, keys: int) -> int:
@@ -35,7 +38,8 @@ async def fill(client: AsyncClient, way: str, keys: int) -> int:
 
 async def observe(url: str, counts: set[int]) -> float:
     """Count the keys that a node has, until they are gone. Returns its slowest response, in seconds."""
-    slowest_s, count = 0.0, None
+    slowest_s = 0.0
+    count = None
     async with AsyncClient([url]) as client:
         while count != 0:
             began_s = time.monotonic()
@@ -56,13 +60,16 @@ async def renew(client: AsyncClient) -> None:
 
 
 async def try_way(cluster: Cluster, client: AsyncClient, way: str, keys: int) -> list[str]:
-    lease, leader, counts = await fill(client, way, keys), await cluster.leader(), {keys}
+    lease = await fill(client, way, keys)
+    leader = await cluster.leader()
+    counts = {keys}
     async with client.lock("other"), asyncio.timeout(60), asyncio.TaskGroup() as tasks:
         renewing = tasks.create_task(renew(client))
         before = (await client.put("mark", "")).revision
         for node in cluster.nodes:
             await cluster.caught_up(node)
-        term, began_s = (await cluster.running_status(leader))["term"], time.monotonic()
+        term = (await cluster.running_status(leader))["term"]
+        began_s = time.monotonic()
         observers = asyncio.gather(*(observe(node.url, counts) for node in cluster.nodes))
         if way == "etcd":
             await cluster.request("POST", leader, "/v3/kv/deleterange", json=OF_ETCD)

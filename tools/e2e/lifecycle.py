@@ -150,7 +150,8 @@ async def run(options: argparse.Namespace) -> int:
         load = asyncio.create_task(writers.run(cluster.session, survivors, None))
         lost.kill()
         shutil.rmtree(lost.data_dir)
-        before, started = writers.written, time.perf_counter()
+        before = writers.written
+        started = time.perf_counter()
         node = await replace(cluster, lost, survivors[0])
         say(
             f"{lost.name} lost its disk. {node.name} replaced it after {time.perf_counter() - started:.1f} s"

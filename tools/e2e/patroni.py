@@ -81,7 +81,8 @@ class Server:
     patroni: Program
 
     def __init__(self, name: str, cluster: Cluster, programs: Programs) -> None:
-        self.name, self._programs = name, programs
+        self.name = name
+        self._programs = programs
         self.port, self._api_port = reserve_ports(2)
         self.is_primary = False  # according to its last answer
         self.promotions = 0
@@ -95,7 +96,8 @@ class Server:
         programs.callback(self._signal_postgres, signal.SIGQUIT)
 
     def _settings(self, cluster: Cluster) -> dict[str, Any]:
-        address, api = f"{HOST}:{self.port}", f"{HOST}:{self._api_port}"
+        address = f"{HOST}:{self.port}"
+        api = f"{HOST}:{self._api_port}"
         return {
             "scope": "trial",
             "name": self.name,
@@ -202,8 +204,10 @@ class Trial:
 
     async def crash(self, *, of_primary: bool, of_leader: bool) -> None:
         await self.until_written(self.servers, 100)
-        primary, leader = self.primary(), await self.cluster.leader()
-        promotions, started = primary.promotions, time.monotonic()
+        primary = self.primary()
+        leader = await self.cluster.leader()
+        promotions = primary.promotions
+        started = time.monotonic()
         if of_leader:
             say(f"kill -9 raftkv's leader {leader.name}")
             leader.kill()

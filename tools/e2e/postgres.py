@@ -27,7 +27,8 @@ class Postgres:
     """A new server, with default settings. It stops with ``programs``."""
 
     def __init__(self, programs: Programs) -> None:
-        self._programs, self._bin = programs, postgres_directory()
+        self._programs = programs
+        self._bin = postgres_directory()
         self.port = reserve_ports(1)[0]
         (data := programs.directory / "postgres").mkdir()
         if ACCOUNT:

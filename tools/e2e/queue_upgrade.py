@@ -59,7 +59,8 @@ class Program:
 
     def check(self) -> None:
         """Check that it runs, or has exited with 0 after ``stop``."""
-        status, expected = self.process.returncode, 0 if self.is_stopped else None
+        status = self.process.returncode
+        expected = 0 if self.is_stopped else None
         assert status == expected, f"{self.name} has exited with {status}:\n{self.log.read_text()[-2000:]}"
 
     async def stop(self) -> None:
@@ -90,9 +91,11 @@ class QueueUpgrade:
         self._began_s = time.monotonic()
 
     async def run(self, old: Build, new: Build) -> None:
-        old_worker, old_producer = await self._start_worker(old), await self._start_producer(old)
+        old_worker = await self._start_worker(old)
+        old_producer = await self._start_producer(old)
         await self._until_working("start with the old build", old_worker)
-        new_worker, new_producer = await self._start_worker(new), await self._start_producer(new)
+        new_worker = await self._start_worker(new)
+        new_producer = await self._start_producer(new)
         await self._until_each_kind("add a new worker and a new producer", new_worker)
 
         for node in self._cluster.nodes:
@@ -136,7 +139,8 @@ class QueueUpgrade:
         return self._producers[-1]
 
     async def _start(self, name: str, build: Build, *arguments: str) -> Program:
-        log, environment = self._cluster.directory / f"{name}.log", os.environ | {TOKEN_VARIABLE: self._token}
+        log = self._cluster.directory / f"{name}.log"
+        environment = os.environ | {TOKEN_VARIABLE: self._token}
         with log.open("wb") as errors:
             process = await build.start_program(
                 Path(queue_program.__file__),
@@ -219,7 +223,8 @@ async def create_user(admin: AsyncClient) -> str:
 
 
 async def run(options: argparse.Namespace) -> None:
-    old, new = Build.of_last_release(), Build.of_checkout()
+    old = Build.of_last_release()
+    new = Build.of_checkout()
     root_token = os.environ[access.TOKEN_VARIABLE] = secrets.token_hex(32)
     with tempfile.NamedTemporaryFile("w") as token_file:
         print(root_token, file=token_file, flush=True)

@@ -16,7 +16,8 @@ from raftkv import AsyncClient, Put
 from tools.bench.common.harness import finish, make_parser, run_main, running_cluster, say
 from tools.e2e.lifecycle import DEADLINE_S, OPTIONS, replace
 
-PREFIX, BUSY_KEY = "undo/", "busy"
+PREFIX = "undo/"
+BUSY_KEY = "busy"
 BATCH = 1_000
 
 
@@ -55,7 +56,8 @@ async def run(options: argparse.Namespace) -> int:
         lost, contact = cluster.others(await cluster.leader(deadline_s=DEADLINE_S))
         lost.kill()
         shutil.rmtree(lost.data_dir)
-        node, started = await replace(cluster, lost, contact), time.perf_counter()
+        node = await replace(cluster, lost, contact)
+        started = time.perf_counter()
         say(f"All nodes were killed and restarted, and {node.name} has replaced {lost.name}")
         command = ("rollback", "--prefix", PREFIX, "--to", before, "--yes", "--timeout", "30m")
         process = await asyncio.create_subprocess_exec(

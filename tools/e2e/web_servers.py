@@ -59,7 +59,8 @@ KEYS = [*TWINS, *TWINS.values()]
 Upstreams = Mapping[int, Sequence[str]]
 
 
-CALLS, SOCKETS = "raftkv_websocket_calls_total", "raftkv_websockets"
+CALLS = "raftkv_websocket_calls_total"
+SOCKETS = "raftkv_websockets"
 
 
 def start_plain_nginx(programs: Programs, sites: Upstreams, store: Upstreams) -> None:
@@ -98,7 +99,8 @@ def start_nginx(programs: Programs, *settings: str) -> None:
 
 
 def start_traefik(programs: Programs, sites: Upstreams, store: Upstreams) -> None:
-    routers, services = {}, {}
+    routers = {}
+    services = {}
     options = ["--providers.file.filename=routes.yml", "--global.checknewversion=false"]
     for port, addresses in {**sites, **store}.items():
         name = f"port{port}"
@@ -149,7 +151,9 @@ class Visitors:
     """Requests the pages of one server without a pause, and checks each response."""
 
     def __init__(self, name: str, session: aiohttp.ClientSession, url: str) -> None:
-        self.name, self._session, self._url = name, session, url
+        self.name = name
+        self._session = session
+        self._url = url
         self.is_stopping = False
         self.numbers: list[int] = []
         self.reads = 0
@@ -192,7 +196,8 @@ class Visitors:
 
     async def _change(self) -> None:
         """Write and delete a key of this server, which a proxy would turn into one that others read."""
-        key, values = f"data/{self.name}/../b", map(str, count())
+        key = f"data/{self.name}/../b"
+        values = map(str, count())
         while not self.is_stopping:
             for method, value in (("PUT", next(values)), ("DELETE", None)):
                 await self._ask(method, "/key", key=key, value=value or "")
@@ -245,7 +250,8 @@ async def run_phase(client: AsyncClient, sites: Sequence[Visitors], greeting: in
     """Change the greeting. Wait until all workers show it, and until each server has done more work."""
 
     def is_done(site: Visitors) -> Callable[[], bool]:
-        reports, reads = len(site.numbers) + STEP, site.reads + STEP
+        reports = len(site.numbers) + STEP
+        reads = site.reads + STEP
         shown = [greeting] * WORKERS
         return lambda: (
             list(site.greetings.values()) == shown and len(site.numbers) >= reports and site.reads >= reads

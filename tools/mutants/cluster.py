@@ -99,7 +99,8 @@ class ScriptedCluster(Simulation):
     def send(self, server: SimServer, request: Request[T]) -> asyncio.Future[T]:
         """Send a request, without waiting for the response."""
         assert server.node is not None
-        database, deadline = server.node.database, server.loop.time() + self.recovery_timeout_ms / 2000
+        database = server.node.database
+        deadline = server.loop.time() + self.recovery_timeout_ms / 2000
 
         async def run() -> T:
             return await request(database, deadline)

@@ -50,7 +50,8 @@ def member_misses_the_commit(cluster: ScriptedCluster) -> None:
 def member_has_a_hung_disk(cluster: ScriptedCluster) -> None:
     """A follower applies an entry that isn't on its disk. It would forget the entry in a power cut."""
     cluster.wait(SETTLE_MS)
-    leader, follower = cluster.leader, cluster.follower
+    leader = cluster.leader
+    follower = cluster.follower
     follower.fsync_gate.hang()
     cluster.put(leader, b"first")
     cluster.put(leader, b"second")
@@ -65,9 +66,11 @@ def member_has_a_hung_disk(cluster: ScriptedCluster) -> None:
 def old_heartbeat_after_a_restart(cluster: ScriptedCluster) -> None:
     """A follower confirms a write and restarts. The first message that it gets is older than the write."""
     cluster.wait(SETTLE_MS)
-    leader, follower = cluster.leader, cluster.follower
+    leader = cluster.leader
+    follower = cluster.follower
     assert leader.replica is not None
-    term, committed = leader.replica.node.current_term, leader.replica.node.commit_index
+    term = leader.replica.node.current_term
+    committed = leader.replica.node.commit_index
     cluster.put(leader, b"new")
     assert not _unconfirmed(cluster, leader)
     cluster.network.cut_links(cluster.network.node_links(follower.name))
@@ -98,7 +101,8 @@ def _serves_stale_reads(cluster: ScriptedCluster, server: SimServer, max_stalene
 def member_is_removed_and_added_again(cluster: ScriptedCluster) -> None:
     """All members confirm a write while a follower is removed. It is added again before its process ends."""
     cluster.wait(SETTLE_MS)
-    leader, follower = cluster.leader, cluster.follower
+    leader = cluster.leader
+    follower = cluster.follower
     name = follower.name
 
     def change_members(change: MembershipChange) -> None:

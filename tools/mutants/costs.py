@@ -22,7 +22,8 @@ Patch = tuple[Any, str, Any]
 
 
 def _done_in_part() -> Patch:
-    original, depth = TxnExecutor.execute, 0
+    original = TxnExecutor.execute
+    depth = 0
 
     def execute(self: TxnExecutor, command: Any) -> Sliced[Result]:
         nonlocal depth

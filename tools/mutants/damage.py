@@ -137,7 +137,8 @@ def damaged_node_is_ahead(cluster: ScriptedCluster) -> None:
 @checked_scenario(repairs_corruption=True)
 def leader_remembers_acknowledgements(cluster: ScriptedCluster) -> None:
     """A follower returns with less than it has acknowledged, and loses power during its repairs."""
-    follower, random = cluster.follower, cluster.world.random
+    follower = cluster.follower
+    random = cluster.world.random
     write(cluster, range(6))
     stop(cluster, follower)
     damage(follower, 2)
@@ -170,7 +171,8 @@ def lost_membership_change(cluster: ScriptedCluster) -> None:
     """A member loses the entries by which another was replaced. The replaced one never heard of that, and
     together they are a majority of the membership that both know.
     """
-    leader, new = cluster.leader, cluster.servers[cluster.plan.server_names[-1]]
+    leader = cluster.leader
+    new = cluster.servers[cluster.plan.server_names[-1]]
     damaged, replaced = (each for each in cluster.nodes if not each.is_leader)
     write(cluster, range(2))
     stop(cluster, replaced)

@@ -163,7 +163,8 @@ def _since_the_next(self: ChangeHistory, revision: int, skipped: int = 0) -> Ite
 
 def _pages_all_the_same() -> Patch:
     """Pages of the history don't suffer from what is done to watches."""
-    original, since = RangeReader.catch_up, ChangeHistory.changes_since
+    original = RangeReader.catch_up
+    since = ChangeHistory.changes_since
 
     def catch_up(self: RangeReader) -> bool:
         broken = ChangeHistory.changes_since

@@ -43,7 +43,8 @@ def the_first_log_wins() -> tuple[Patch, ...]:
 
 def votes_counted_by_the_old_membership() -> tuple[Patch, ...]:
     """By the one that the candidate knew when it stood, not by the one that it has learned of."""
-    original_stand, original_result = RaftElection._become_candidate, RaftElection._tally_votes
+    original_stand = RaftElection._become_candidate
+    original_result = RaftElection._tally_votes
 
     def stand(self: RaftElection, *, transfer: bool = False) -> None:
         self.stood_in = self._state.membership  # type: ignore[attr-defined]

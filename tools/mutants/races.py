@@ -31,7 +31,8 @@ def _transfer_to(cluster: ScriptedCluster, target: SimServer) -> None:
 def two_targets_of_transfers(cluster: ScriptedCluster) -> None:
     """Two nodes without a link are told to stand in one term. Only one may get the third node's vote."""
     leader, one, other = _leader_first(cluster)
-    network, elections = cluster.network, cluster.safety_checker.election_count
+    network = cluster.network
+    elections = cluster.safety_checker.election_count
     network.cut_links([(one.name, other.name), (other.name, one.name)])
     network.clog_links(network.outgoing_links(leader.name), cluster.world.now_ms + 50)
     for target in (one, other):
@@ -47,7 +48,8 @@ def two_targets_of_transfers(cluster: ScriptedCluster) -> None:
 def target_takes_over_late(cluster: ScriptedCluster) -> None:
     """A target is told to stand after the leader has given up. The old leader must not read by its lease."""
     leader, target, other = _leader_first(cluster)
-    network, late_ms = cluster.network, cluster.plan.timing.election_timeout_min_ms + 100
+    network = cluster.network
+    late_ms = cluster.plan.timing.election_timeout_min_ms + 100
     cluster.put(leader, b"old")
     cluster.wait(SETTLE_MS)
     network.clog_links([(leader.name, target.name)], cluster.world.now_ms + late_ms)
@@ -72,7 +74,8 @@ def target_takes_over_late(cluster: ScriptedCluster) -> None:
 def voter_enters_a_later_term(cluster: ScriptedCluster) -> None:
     """A failed transfer brings a voter to a term that the leader doesn't hear of. Its grant stays valid."""
     leader, target, voter = _leader_first(cluster)
-    network, term = cluster.network, voter.expected_disk.hard_state.current_term
+    network = cluster.network
+    term = voter.expected_disk.hard_state.current_term
     cluster.wait(SETTLE_MS)
     network.cut_links([*network.incoming_links(leader.name), (voter.name, target.name)])
     leader.transfer_leadership(target.name, 1_000)
@@ -100,10 +103,12 @@ def deposed_leader_returns(cluster: ScriptedCluster) -> None:
 def read_during_an_earlier_round(cluster: ScriptedCluster) -> None:
     """A write is acknowledged during a round of heartbeats. A later read must not get that round's index."""
     leader, other, lagging = _leader_first(cluster)
-    network, replies = cluster.network, [(other.name, leader.name)]
+    network = cluster.network
+    replies = [(other.name, leader.name)]
     cluster.put(leader, b"old")
     cluster.wait(SETTLE_MS)
-    cut, began_ms = network.cut_links([(leader.name, lagging.name)]), cluster.world.now_ms
+    cut = network.cut_links([(leader.name, lagging.name)])
+    began_ms = cluster.world.now_ms
 
     # The reply to the entry is sent before the round begins, and arrives long before the reply to the round.
     network.clog_links(replies, began_ms + 150)
@@ -126,7 +131,8 @@ def read_during_an_earlier_round(cluster: ScriptedCluster) -> None:
 @scenario(limits=RaftLimits(max_apply_bytes=1))
 def stale_read_while_catching_up(cluster: ScriptedCluster) -> None:
     """A follower applies what it has missed, one entry per turn. Meanwhile, it must admit its data's age."""
-    leader, follower = cluster.leader, cluster.follower
+    leader = cluster.leader
+    follower = cluster.follower
     cluster.network.cut_links(cluster.network.node_links(follower.name))
     first, *_, last = [cluster.put(leader, b"missed") for _ in range(20)]
     written_ms = cluster.world.now_ms
@@ -151,8 +157,10 @@ def small_entry_behind_large_ones(cluster: ScriptedCluster) -> None:
     """A small entry would fit beside the heartbeats, but an earlier one is still under way in bulk. If it
     arrives first, the followers refuse it, and entries are sent twice over links that are slow already.
     """
-    leader, network = cluster.leader, cluster.network
-    store, refused = leader.machine.store, network.append_rejections.total()
+    leader = cluster.leader
+    network = cluster.network
+    store = leader.machine.store
+    refused = network.append_rejections.total()
     revision = store.revision
     network.limit_bandwidth(network.links, bytes_per_ms=50.0)
     for size in (1_100, 700):
@@ -168,9 +176,11 @@ def small_entry_behind_large_ones(cluster: ScriptedCluster) -> None:
 @checked_scenario(limits=RaftLimits(max_urgent_bytes=1_000))
 def bulk_entry_behind_an_urgent_one(cluster: ScriptedCluster) -> None:
     """A second entry no longer fits beside the heartbeats. In bulk, it would arrive before the first."""
-    leader, network = cluster.leader, cluster.network
+    leader = cluster.leader
+    network = cluster.network
     cluster.wait(SETTLE_MS)
-    store, refused = leader.machine.store, network.append_rejections.total()
+    store = leader.machine.store
+    refused = network.append_rejections.total()
     revision = store.revision
     network.limit_bandwidth(network.links, bytes_per_ms=10.0)
     for size in (700, 350):
@@ -194,7 +204,8 @@ def one_disk_is_full(cluster: ScriptedCluster) -> None:
 def membership_change_is_cut(cluster: ScriptedCluster) -> None:
     """Only a deposed leader has a change of members. When its log is cut, it must undo the change."""
     leader, *others = _leader_first(cluster)
-    node, spare = leader.consensus, cluster.plan.server_names[-1]
+    node = leader.consensus
+    spare = cluster.plan.server_names[-1]
     assert node is not None
     cluster.wait(SETTLE_MS)
     cluster.network.cut_links(cluster.network.node_links(leader.name))
@@ -346,7 +357,8 @@ def newest_snapshot_is_damaged(cluster: ScriptedCluster) -> None:
 
 def _leave_behind(cluster: ScriptedCluster, follower: SimServer) -> None:
     """The leader loses its connection to ``follower``, and compacts its log. Then the network heals."""
-    leader, network = cluster.leader, cluster.network
+    leader = cluster.leader
+    network = cluster.network
     network.cut_links(network.node_links(follower.name))
     network.disconnect(leader.name, follower.name, notified=[leader.name])
     cluster.wait(20)
@@ -358,8 +370,10 @@ def _leave_behind(cluster: ScriptedCluster, follower: SimServer) -> None:
 def snapshot_after_a_needless_one(cluster: ScriptedCluster) -> None:
     """Late entries make a snapshot needless while it is received. It must not replace the next one."""
     cluster.wait(SETTLE_MS)
-    follower, network = cluster.follower, cluster.network
-    deliver, probes = network.deliver, cluster.world.probes
+    follower = cluster.follower
+    network = cluster.network
+    deliver = network.deliver
+    probes = cluster.world.probes
     late: list[Envelope] = []
 
     def delay_entries(receiver: NodeId, frame: Sequence[Envelope]) -> None:

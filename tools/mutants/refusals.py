@@ -19,7 +19,8 @@ from raftkv.sim.report import SimulationReport
 from raftkv.testing import Sim, SimulationFailed, simulate
 from tools.mutants.mutant import Mutant, Patch
 
-_TTL_S, _PERIOD_S = 6, 2
+_TTL_S = 6
+_PERIOD_S = 2
 _YEAR_S = 365 * 86_400
 
 Work = Callable[[], Awaitable[None]]

@@ -30,7 +30,8 @@ MINUTE_MS = 60_000
 @scenario(snapshots=replace(PLAN.snapshots, trigger_bytes=2_000), limits=RaftLimits(max_inflight_bytes=1_000))
 def slow_follower(cluster: ScriptedCluster) -> None:
     """For a while, clients write more than a follower's link carries. It must catch up from the log."""
-    leader, follower = cluster.leader, cluster.follower
+    leader = cluster.leader
+    follower = cluster.follower
     cluster.network.limit_bandwidth(cluster.network.node_links(follower.name), bytes_per_ms=10.0)
     for _ in range(50):
         cluster.put(leader, bytes(200))
@@ -43,7 +44,8 @@ def slow_follower(cluster: ScriptedCluster) -> None:
 @scenario(snapshots=replace(PLAN.snapshots, trigger_bytes=300, chunk_delay_ms=300.0))
 def slow_snapshot(cluster: ScriptedCluster) -> None:
     """While one snapshot is sent, the leader takes several more. The follower must catch up all the same."""
-    leader, follower = cluster.leader, cluster.follower
+    leader = cluster.leader
+    follower = cluster.follower
     follower.kill()
     cluster.network.disconnect(leader.name, follower.name, notified=[leader.name])
     for _ in range(20):
@@ -61,7 +63,8 @@ def slow_snapshot(cluster: ScriptedCluster) -> None:
 @scenario(limits=RaftLimits(max_pending_bytes=1_000))
 def large_values_for_a_full_leader(cluster: ScriptedCluster) -> None:
     """All nodes get a large value at once, and the leader has room for one. None may wait for seconds."""
-    value, began_ms = bytes(1 << 20), cluster.world.now_ms
+    value = bytes(1 << 20)
+    began_ms = cluster.world.now_ms
     puts = [
         cluster.send(each, lambda db, until: db.execute(Put(b"k", value), deadline=until))
         for each in cluster.nodes
@@ -75,7 +78,9 @@ def large_values_for_a_full_leader(cluster: ScriptedCluster) -> None:
 @scenario()
 def transfer_to_unreachable_member(cluster: ScriptedCluster) -> None:
     """The transfer must be rejected, and must not delay writes."""
-    leader, target, timing = cluster.leader, cluster.follower.name, cluster.plan.timing
+    leader = cluster.leader
+    target = cluster.follower.name
+    timing = cluster.plan.timing
     cluster.network.cut_links(cluster.network.node_links(target))
     cluster.wait(timing.election_timeout_max_ms)
     began_ms = cluster.world.now_ms
@@ -85,7 +90,8 @@ def transfer_to_unreachable_member(cluster: ScriptedCluster) -> None:
     cluster.wait(1)
     cluster.put(leader, b"meanwhile")
     cluster.wait_until(transfer.done, "the transfer doesn't end")
-    error, took_ms = transfer.exception(), cluster.world.now_ms - began_ms
+    error = transfer.exception()
+    took_ms = cluster.world.now_ms - began_ms
     assert took_ms < timing.heartbeat_ms, f"a transfer to {target} delayed a write by {took_ms:.0f} ms"
     assert isinstance(error, NoSuccessor), f"a transfer to {target} ended with {error!r}"
 
@@ -112,7 +118,8 @@ def too_many_idempotency_keys(cluster: ScriptedCluster) -> None:
 @scenario()
 def too_many_keys_of_a_lease(cluster: ScriptedCluster) -> None:
     """A client attaches keys until that is rejected. The end of the lease must not delete more."""
-    leader, most = cluster.leader, max_keys_per_lease(SHORT_COMMAND_COST)
+    leader = cluster.leader
+    most = max_keys_per_lease(SHORT_COMMAND_COST)
     leader.machine.work_limit, step = SHORT_COMMAND_COST, most // 10
     lease = cluster.call(
         leader, lambda db, deadline: db.execute(GrantLease(0, MINUTE_MS), deadline=deadline)
@@ -132,7 +139,8 @@ def too_many_keys_of_a_lease(cluster: ScriptedCluster) -> None:
 @scenario()
 def second_process_on_a_copy(cluster: ScriptedCluster) -> None:
     """A copy is started at the address of a paused member. It must exit, and the member must continue."""
-    member, name = cluster.follower, cluster.follower.name
+    member = cluster.follower
+    name = cluster.follower.name
     member.kill()
     copy = SimServer(name, member.context, member.simulation, member.servers, ExpectedDiskState([]))
     copy.files.replace_all_files(member.files.copy_durable_files())

@@ -75,7 +75,8 @@ def suffix_truncated() -> Patch:
     """A snapshot that the log agrees with cuts what follows it (L12)."""
 
     def on_install(self: FollowerHandler, sender: NodeId, message: InstallSnapshot) -> None:
-        core, meta = self._state, message.meta
+        core = self._state
+        meta = message.meta
         if meta.index > core.commit_index:
             core.install_snapshot(meta, message.membership)
         core.send_when_durable(sender, AppendEntriesReply(meta.index))

@@ -164,7 +164,8 @@ def run_one(settings: Settings, windows: Sequence[Window], title: str) -> Report
 
 def self_test(options: argparse.Namespace, root: Path, machine: Machine) -> int:
     """Plant every bug in turn. It must be found by what clients received. Return the exit code."""
-    bugs, missed = [options.plant] if options.plant else list(SELF_TEST), []
+    bugs = [options.plant] if options.plant else list(SELF_TEST)
+    missed = []
     for bug in bugs:
         kinds = SELF_TEST.get(bug, (Kind.ISOLATE, Kind.KILL))
         directory = root / bug

@@ -20,7 +20,8 @@ from tools.nemesis.final_state import Data
 from tools.nemesis.http_client import kv_path
 from tools.nemesis.request_log import PREFIX, Recorder, Request, select
 
-WORKER, GUEST = "worker", "guest"
+WORKER = "worker"
+GUEST = "guest"
 PREFIXES = {WORKER: "", GUEST: "guests/"}  # of the keys that each user may read, write and watch
 FORBIDDEN_KEYS = f"{PREFIX}forbidden/"
 REFUSED = (401, 403)

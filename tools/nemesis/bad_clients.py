@@ -35,7 +35,8 @@ COSTLY_KEY = f"{KEYS}costly"
 
 async def leak_connections(node: Node, duration_s: float) -> None:
     """Open more connections than the node accepts, and keep them open."""
-    loop, until_s = asyncio.get_running_loop(), time.monotonic() + duration_s
+    loop = asyncio.get_running_loop()
+    until_s = time.monotonic() + duration_s
     watch = _get("/v1/watch?prefix=&from=1")
     listing = _get("/v1/kv?prefix=&limit=1000&consistency=stale")
     with ExitStack() as stack:
@@ -65,7 +66,8 @@ async def send_costly_commands(node: Node, duration_s: float) -> None:
     """At least one. Raises AssertionError if one isn't rejected."""
     document = {"if": [ALL_EXIST] * RANGES, "then": [{"put": {"key": COSTLY_KEY, "value": ""}}]}
     body = json.dumps(document).encode()
-    target, until_s = f"/v1/txn?timeout={TIMEOUT_MS}ms", time.monotonic() + duration_s
+    target = f"/v1/txn?timeout={TIMEOUT_MS}ms"
+    until_s = time.monotonic() + duration_s
     with closing(Connection(node.host, node.port)) as connection:
         while True:
             with suppress(NotSent, NoResponse):

@@ -203,7 +203,8 @@ def _check_one(
     attempts: Sequence[Request], revisions: Sequence[int], log: ChangeLog, times: RevisionTimes
 ) -> list[str]:
     """Check the requests of one transaction, which was applied at ``revisions``."""
-    first, responses = attempts[0], [request for request in attempts if request.ok]
+    first = attempts[0]
+    responses = [request for request in attempts if request.ok]
     if len(revisions) > 1:
         return [f"was applied at {revisions}"]
     acknowledged = {each.revision for each in responses if each.response["succeeded"]}
@@ -237,7 +238,8 @@ def _check_effect(
 
 
 def _check_response(request: Request, log: ChangeLog, times: RevisionTimes, call: float) -> list[str]:
-    revision, response = request.revision or 0, request.response
+    revision = request.revision or 0
+    response = request.response
     seen = times.highest_before(call)
     if revision < seen or (response["succeeded"] and revision == seen):
         return [f"has revision {revision} in its response, but {seen} was seen before the request"]
@@ -275,7 +277,8 @@ def _check_ids(log: ChangeLog) -> list[str]:
 def _check_read(request: Request, log: ChangeLog, times: RevisionTimes) -> list[str]:
     if not request.ok:
         return []
-    items, revision = request.response["items"], request.params.get("at", request.revision or 0)
+    items = request.response["items"]
+    revision = request.params.get("at", request.revision or 0)
     violations = [f"a read {what}" for what in _check_items(items, revision, log)]
     seen = times.highest_before(request.call)
     if not request.params and revision < seen:

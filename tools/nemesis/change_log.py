@@ -150,7 +150,8 @@ def check_history(log: ChangeLog, history: History, times: RevisionTimes) -> lis
     unknown: set[tuple[str, str | None]] = set()
     violations: list[str] = []
     for operation in history:
-        action, revision = operation.action, operation.revision
+        action = operation.action
+        revision = operation.revision
         if not isinstance(action, Put | Delete):
             continue
         value = action.value.decode() if isinstance(action, Put) else None

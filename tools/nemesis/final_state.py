@@ -101,7 +101,8 @@ async def _list_all(node: Node, history: History, *, stale: bool) -> tuple[int, 
     items: dict[bytes, Item] = {}
     revision = 0
     for first, end in ((b"", FIRST_KEY.encode()), (FIRST_KEY.encode(), None)):
-        start, more = first, True
+        start = first
+        more = True
         while more:
             action = List(start, end, PAGE_KEYS, stale=stale)
             operation = await perform(connection, f"final-{node.name}", action, TIMEOUT_MS)
@@ -110,7 +111,8 @@ async def _list_all(node: Node, history: History, *, stale: bool) -> tuple[int, 
             result = operation.result
             assert isinstance(result, ListResult), f"{node.name} can't list its keys: {operation.outcome}"
             items.update(result.items)
-            more, revision = bool(result.more), result.revision or 0
+            more = bool(result.more)
+            revision = result.revision or 0
             start = max(items, default=b"") + b"\0"
     connection.close()
     return revision, items

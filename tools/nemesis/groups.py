@@ -37,7 +37,8 @@ from tools.nemesis.workloads import BUSY_KEYS
 MOVED_KEYS = 3  # whose shards one fault moves: so many single keys, and as many of the other workloads
 ONE_WAY = 0.4  # probability that two groups are cut in one direction only
 ABORT = 0.3  # probability that a move is aborted
-NOT_FOUND, CONFLICT = 404, 409
+NOT_FOUND = 404
+CONFLICT = 409
 REQUEST_TIMEOUT_S = 3.0
 MOVES_DEADLINE_S = 120.0  # of many shards, on a busy machine
 POLL_S = 0.2
@@ -154,7 +155,8 @@ class Groups:
         """Start the nodes of a new group, which doesn't belong to the store yet."""
         assert self._hosts, "no hosts are free, because a group wasn't removed"
         self._started += 1
-        name, hosts = f"g{self._started}", self._hosts.pop(0)
+        name = f"g{self._started}"
+        hosts = self._hosts.pop(0)
         membership = self._make_members(hosts, f"{name}-n")
         cluster = Cluster(membership.members, self._session, self._directory)
         nemesis = Nemesis(cluster, membership, self._network, self._small_disks, self.log)
@@ -261,7 +263,8 @@ class Groups:
         timeout = aiohttp.ClientTimeout(REQUEST_TIMEOUT_S + EXTRA_TIMEOUT_S)
         deadline = time.monotonic() + CHANGE_DEADLINE_S
         while True:
-            node, answer = self._rng.choice(self.members), ""
+            node = self._rng.choice(self.members)
+            answer = ""
             try:
                 reply = await self.groups[0].cluster.request(method, node, target, json=body, timeout=timeout)
                 # Its group is being removed, so the shard can't stay.

@@ -108,7 +108,8 @@ def _conditions(condition: Condition | None) -> dict[str, str]:
 
 
 def _result(action: Action, response: Response) -> Result:
-    status, headers = response.status, response.headers
+    status = response.status
+    headers = response.headers
     match action:
         case Put() if status in (200, 201):
             body = response.json

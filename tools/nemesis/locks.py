@@ -75,11 +75,13 @@ class LockClient(WorkloadClient):
 
     async def _acquire(self, document: dict[str, Any], wait_ms: int, params: dict[str, Any]) -> Request:
         """``params["renewed"]``: when an existing lease was last renewed."""
-        path, query = f"/v1/locks/{params['lock']}", {"wait": f"{wait_ms}ms"}
+        path = f"/v1/locks/{params['lock']}"
+        query = {"wait": f"{wait_ms}ms"}
         return await self.send("acquire", "POST", path, document, query=query, params=params, wait_ms=wait_ms)
 
     async def _use_lock(self, params: dict[str, Any]) -> None:
-        lease, token = params["lease"], params["token"]
+        lease = params["lease"]
+        token = params["token"]
         for _ in range(self.rng.randint(1, 4)):
             renewed = await self.send("renew lock", "POST", f"/v1/leases/{lease}/keepalive", params=params)
             if not renewed.ok:
@@ -96,7 +98,8 @@ class LockClient(WorkloadClient):
 
 def fenced_write(params: dict[str, Any]) -> dict[str, Any]:
     """A transaction that writes the token, unless the key has a larger one."""
-    key, value = f"{FENCED_KEYS}{params['lock']}", f"{params['token']:012}"
+    key = f"{FENCED_KEYS}{params['lock']}"
+    value = f"{params['token']:012}"
     return {
         "if": [{"key": key, "target": "value", "op": ">", "value": value}],
         "else": [{"put": {"key": key, "value": value}}],
@@ -132,7 +135,8 @@ def holds_by_lock(requests: Sequence[Request]) -> dict[str, list[Hold]]:
             token = request.response["fencing_token"]
             renewed = request.params.get("renewed", request.call)
         else:
-            token, renewed = request.params["token"], request.call
+            token = request.params["token"]
+            renewed = request.call
         expires = renewed + request.params["ttl_ms"] / 1000
         end = min(expires, released.get((request.params["lock"], token), expires))
         if request.end < end:
@@ -146,7 +150,8 @@ def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
     holds = holds_by_lock(requests)
     owners: dict[tuple[str, int], str] = {}
     for request in select(requests, "acquire"):
-        lock, token = request.params["lock"], request.response.get("fencing_token", 0)
+        lock = request.params["lock"]
+        token = request.response.get("fencing_token", 0)
         if request.ok and owners.setdefault((lock, token), request.client) != request.client:
             violations.append(f"token {token} of lock {lock} was granted twice")
     written = [request for request in select(requests, "fenced write") if request.ok]
@@ -197,7 +202,8 @@ def _check_writes(lock: str, writes: Sequence[Request], holds: Sequence[Hold], d
 
 
 def _check_logged(request: Request, log: ChangeLog) -> Iterator[str]:
-    token, lock = request.params["token"], request.params["lock"]
+    token = request.params["token"]
+    lock = request.params["lock"]
     found = [(change.key, change.value) for change in log.of_revision.get(request.revision or 0, [])]
     if found != [(f"{FENCED_KEYS}{lock}", f"{token:012}")]:
         yield f"a write with token {token} was acknowledged at {request.revision}, but found {found}"

@@ -158,7 +158,8 @@ class NamespaceNetwork:
 
     def create(self) -> None:
         """Also sets the hosts' addresses. Raises CalledProcessError; call ``remove`` even then."""
-        bridge, outside = self._bridge, f"{self._prefix}us"
+        bridge = self._bridge
+        outside = f"{self._prefix}us"
         _run(f"ip netns add {bridge}")
         _run(f"ip -n {bridge} link add bridge type bridge")
         _run(f"ip -n {bridge} link set bridge up")

@@ -105,7 +105,8 @@ async def work(name: str, nodes: Sequence[str]) -> None:
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    ca, token = os.environ.get(CA_VARIABLE), os.environ.get(TOKEN_VARIABLE)
+    ca = os.environ.get(CA_VARIABLE)
+    token = os.environ.get(TOKEN_VARIABLE)
     async with AsyncClient([*map(url_of, nodes)], timeout=1, ca=ca, token=token) as client:
         while True:
             with suppress(RaftkvError):  # it couldn't join

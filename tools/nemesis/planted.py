@@ -65,7 +65,8 @@ def acknowledge_before_fsync() -> Iterator[None]:
     """Entries are written to the disk ``FLUSH_DELAY_S`` after they are acknowledged. kill -9 loses them, as a
     power failure loses data that isn't synced. The first write to a file isn't delayed.
     """
-    append, close = OsAppendFile.append, OsAppendFile.close
+    append = OsAppendFile.append
+    close = OsAppendFile.close
     pending: dict[OsAppendFile, list[bytes]] = {}
     started: set[OsAppendFile] = set()
     lock = threading.Lock()

@@ -108,7 +108,8 @@ class LevelClient(Client):
 
     async def _read(self, key: bytes, level: Level) -> Operation:
         min_revision = self._session.highest_revision
-        action, query = Get(key, stale=level.stale), level.query(min_revision)
+        action = Get(key, stale=level.stale)
+        query = level.query(min_revision)
         operation = await perform(self.connection(), self.name, action, READ_TIMEOUT_MS, query)
         params: dict[str, object] = {"linearizable": not level.stale}
         if level.max_staleness_ms is not None:
@@ -121,7 +122,9 @@ class LevelClient(Client):
         self._record_operation(operation)
         # A restarted node has another connection, so its number identifies the process.
         params["connection"] = f"connection {self.connection().opened} of {self.name} to {self.node}"
-        call, end, outcome = operation.call, operation.end, operation.outcome
+        call = operation.call
+        end = operation.end
+        outcome = operation.outcome
         response = {"revision": operation.revision}
         self._record(Request(self.name, kind, call, end, outcome, params=params, response=response))
         return operation
@@ -140,7 +143,8 @@ def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> 
         if revision is None:
             continue
         params = request.params
-        required, why = params.get("min_revision", 0), "is its min_revision"
+        required = params.get("min_revision", 0)
+        why = "is its min_revision"
         if params.get("linearizable"):
             seen = times.highest_before(request.call)
             required, why = (seen, "was seen before") if seen > required else (required, why)
@@ -151,7 +155,8 @@ def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> 
         connection = params["connection"]
         previous = last.get(connection, 0)
         if previous > required:
-            required, why = previous, f"was seen before on the same connection ({connection})"
+            required = previous
+            why = f"was seen before on the same connection ({connection})"
         if revision < required:
             violations.append(
                 f"{request.kind} request at {request.call:.3f} returned revision {revision},"

@@ -60,7 +60,9 @@ OPTIONS = (
 VERIFY_TIMEOUT_S = 300.0
 
 # Prefixes of violations that are based on what clients received.
-HISTORY, DATA, UNAVAILABLE = "history: ", "data: ", "unavailable at the end: "
+HISTORY = "history: "
+DATA = "data: "
+UNAVAILABLE = "unavailable at the end: "
 CLIENT_VIOLATIONS = (HISTORY, DATA, UNAVAILABLE, *(f"{name}: " for name in workloads.WORKLOADS))
 
 Print = Callable[[str], None]
@@ -267,7 +269,9 @@ class ClientProcess:
 
 def client_processes(settings: Settings, tokens: Mapping[str, str]) -> list[ClientProcess]:
     """``tokens``: by user, if the store is secured."""
-    directory, seed, token = settings.directory, str(settings.seed), tokens.get(access.WORKER, "")
+    directory = settings.directory
+    seed = str(settings.seed)
+    token = tokens.get(access.WORKER, "")
     clients = str(max(1, settings.clients // SINGLE_KEY_PROCESSES))
     options = {"--seed": seed, "--pause-ms": str(settings.pause_ms), "--clients": clients}
     processes = [

@@ -30,14 +30,16 @@ PREFIXES = {kind: f"{PREFIX}shared/{{{kind}}}/" for kind in ("tasks", "threads")
 # So many share each client. With fewer, a store of three groups has too few calls at a time for each group.
 CALLERS = 24
 # All callers begin a few calls at the same moment, so that calls overlap without a high load.
-CALLS, PAUSE_S = 2, 0.8
+CALLS = 2
+PAUSE_S = 0.8
 
 
 class _InThreads:
     """Each call of a ``Client`` runs in a thread, and can be awaited. A cancelled call continues."""
 
     def __init__(self, client: Client, threads: ThreadPoolExecutor) -> None:
-        self._client, self._threads = client, threads
+        self._client = client
+        self._threads = threads
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
         method = getattr(self._client, name)

@@ -53,7 +53,8 @@ class SingleKeyClient(Client):
 
     async def run(self, stopping: asyncio.Event, history: TextIO) -> None:
         while not stopping.is_set():
-            action, timeout_ms = self.draw_action(time.monotonic()), self.rng.choice(TIMEOUTS_MS)
+            action = self.draw_action(time.monotonic())
+            timeout_ms = self.rng.choice(TIMEOUTS_MS)
             operation = await perform(self.connection(), self.name, action, timeout_ms)
             history.writelines(write_history([operation]))
             self._learn(operation)
@@ -63,7 +64,8 @@ class SingleKeyClient(Client):
         self.close()
 
     def draw_action(self, now_s: float) -> Action:
-        rng, key = self.rng, draw_key(self.rng, now_s)
+        rng = self.rng
+        key = draw_key(self.rng, now_s)
         draw = rng.random()
         if draw < 0.30:
             return Put(key, self._new_value())
@@ -77,7 +79,8 @@ class SingleKeyClient(Client):
             return Get(key)
         if draw < 0.94:
             return Get(key, stale=True)
-        reverse, stale = rng.random() < 0.3, rng.random() < 0.4
+        reverse = rng.random() < 0.3
+        stale = rng.random() < 0.4
         return List(key, FIRST_KEY.encode(), rng.randint(1, 6), reverse=reverse, stale=stale)
 
     def _new_value(self) -> bytes:

@@ -167,7 +167,9 @@ def _check_events(events: Sequence[Request], watched: Range, log: ChangeLog) -> 
     stream = 0
     last_id = "0"
     for event in events:
-        kind, event_id, data = event.response["event"], event.response["id"], event.response
+        kind = event.response["event"]
+        event_id = event.response["id"]
+        data = event.response
         if event.params["stream"] != stream:
             stream = event.params["stream"]
             if kind != "progress" or event_id != last_id:

@@ -14,7 +14,8 @@ from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import LockHeld, NoSuchLease
 from tools.shared_client.workload import UNAVAILABLE
 
-_TTL_S, _TIMEOUT_S = 2.0, 1.0
+_TTL_S = 2.0
+_TIMEOUT_S = 1.0
 
 # A lease certainly lives this long, although clocks drift.
 _SAFE_S = _TTL_S / 2
@@ -22,7 +23,8 @@ _WAITS_S = (0.0, 0.05, 0.5)
 _MEAN_HOLD_S = 0.05
 
 # This share of the waits is cancelled, after this time on average.
-_CANCELLED, _CANCEL_AFTER_S = 0.3, 0.03
+_CANCELLED = 0.3
+_CANCEL_AFTER_S = 0.03
 
 
 class SharedLock:

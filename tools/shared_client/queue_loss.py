@@ -17,7 +17,8 @@ from tools.shared_client.store import PREFIX, StoreRun
 from tools.shared_client.workload import UNAVAILABLE
 
 # The lease outlasts the call that fails, and all that follows it.
-_TIMEOUT_S, _TTL_S = 1.0, 6 * LONGEST_DELAY_S
+_TIMEOUT_S = 1.0
+_TTL_S = 6 * LONGEST_DELAY_S
 _PATIENCE_S = 30.0
 
 
@@ -61,7 +62,8 @@ class _LossRun(StoreRun):
 
     async def _take_without_response(self, queue: AsyncQueue, job: Job) -> None:
         """Cuts the worker off from the moment when ``job`` is claimed, until its call has failed."""
-        sockets, host = self.clusters.sockets, self._loop.name
+        sockets = self.clusters.sockets
+        host = self._loop.name
 
         def cut_at_claim(changes: list[Change]) -> None:
             self._queues.note_changes(changes)

@@ -128,7 +128,8 @@ class QueueModel:
             job.end = "cancelled"
             return
         job.require(not job.end, f"was {job.end}, but comes back with {sorted(changed)}")
-        is_new, has_left = not job.is_added, changed.get("ids", b"") is None
+        is_new = not job.is_added
+        has_left = changed.get("ids", b"") is None
         job.require(("put" in changed) == (is_new and job.writes), "isn't added together with its write")
         job.require(has_left or "done" not in changed, "has its acknowledged write, but stays in the queue")
         if is_new:
@@ -152,7 +153,8 @@ class QueueModel:
             job.require(record.get("worker"), "has failed without the name of its worker")
 
     def _note_claim(self, job: Job, token: int) -> None:
-        now_s, last = self.now_s, job.deliveries[-1].token if job.deliveries else 0
+        now_s = self.now_s
+        last = job.deliveries[-1].token if job.deliveries else 0
         self._world.trace(f"the job {job.id} of {job.queue} is claimed at revision {token}")
         job.require(job.running is None, "is delivered while it runs")
         job.require(job.queue not in self.paused, "is delivered during a pause")
@@ -167,7 +169,8 @@ class QueueModel:
         job.deliveries.append(job.running)
 
     def _note_end(self, job: Job, changed: dict[str, bytes | None]) -> None:
-        delivery, written = job.running, changed.get("done")
+        delivery = job.running
+        written = changed.get("done")
         if "dead" in changed:
             job.end = "dead"
             job.require(changed["dead"] == job.value, "has another value as a dead letter")

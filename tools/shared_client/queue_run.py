@@ -45,7 +45,9 @@ _FAULTS = ("power_cut", "kill", "mass_power_cut", "transfer", "pause", "isolate"
 _SOCKET_FAULTS = SocketFaultRates(lost=0.02, late=0.03, delayed=0.15)
 
 # Jobs arrive in bursts, so that some wait for workers, and workers wait in between.
-_BURSTS, _BURST_S, _PUTS = 8, 1.5, 6
+_BURSTS = 8
+_BURST_S = 1.5
+_PUTS = 6
 
 # Each worker has these queues, and this concurrency. 0 means that it calls ``get``.
 _WORKERS = {
@@ -64,7 +66,8 @@ _POLL_S = 0.25
 _PATIENCE_S = 30.0
 
 # So many pauses follow a put within this time, which is about that of a commit.
-_RACES, _RACE_S = 6, 0.01
+_RACES = 6
+_RACE_S = 0.01
 
 # After this time, all pauses have ended, and all workers wait.
 _SETTLING_S = 5.0
@@ -132,7 +135,8 @@ class QueueRun(StoreRun):
     # -- the faults ----------------------------------------------------------------------------------------
 
     async def _work_with_faults(self, producer: Producer) -> None:
-        random, start_task = self.world.random, self.clusters.start_client_task
+        random = self.world.random
+        start_task = self.clusters.start_client_task
         self.clusters.sockets.faults = _SOCKET_FAULTS
         mover = start_task(self._move_shards([f"{{{name}}}".encode() for name in QUEUES], _BURST_S))
         tasks: list[asyncio.Task[None]] = []
@@ -151,8 +155,10 @@ class QueueRun(StoreRun):
 
     async def _disturb(self) -> None:
         """Kills, deploys or pauses a worker, or lets a node hang."""
-        random, draw = self.world.random, self.world.random.random()
-        worker, for_ms = random.choice(self._workers), random.uniform(0, _LONGEST_PAUSE_MS)
+        random = self.world.random
+        draw = self.world.random.random()
+        worker = random.choice(self._workers)
+        for_ms = random.uniform(0, _LONGEST_PAUSE_MS)
         if draw < 0.15:
             self.world.call_later(0.0, worker.kill)
         elif draw < 0.4:
@@ -168,7 +174,8 @@ class QueueRun(StoreRun):
 
     async def _drain(self, client: AsyncClient) -> None:
         """Waits until all jobs have ended."""
-        model, began_s = self._queues, self._queues.now_s
+        model = self._queues
+        began_s = self._queues.now_s
         for worker in self._workers:
             worker.loop.resume()
         while model.unfinished:
@@ -191,7 +198,8 @@ class QueueRun(StoreRun):
 
     async def _hang_a_node(self, producer: Producer, client: AsyncClient) -> None:
         """Puts a job while a node hangs, at which workers may wait. The other two nodes must deliver it."""
-        model, random = self._queues, self.world.random
+        model = self._queues
+        random = self.world.random
         await asyncio.sleep(_SETTLING_S)
         name = random.choice(tuple(QUEUES))
         group = self._group_of(f"{{{name}}}".encode())

@@ -17,8 +17,10 @@ from raftkv.state_machine.store.history import Change
 from tools.shared_client.store import ROOT_TOKEN, StoreRun
 from tools.shared_client.transport import SimClient
 
-_BURST_JOBS, _SINGLE_JOBS = 200, 8
-_IDLE_S, _PATIENCE_S = 0.3, 30.0
+_BURST_JOBS = 200
+_SINGLE_JOBS = 8
+_IDLE_S = 0.3
+_PATIENCE_S = 30.0
 
 # A much larger put would be applied in slices, which the checks of these runs don't support.
 _JOBS_PER_PUT = 20
@@ -34,7 +36,8 @@ class _StreamRun(StoreRun):
         super().__init__(seed, HistoryPlan(archive_limits_bytes=(0, 0, 0)))
 
     async def run_scenario(self) -> None:
-        token, queues = ROOT_TOKEN if self.is_secured else "", list[AsyncQueue]()
+        token = ROOT_TOKEN if self.is_secured else ""
+        queues = list[AsyncQueue]()
         async with AsyncExitStack() as stack:
             for url in self.groups[0].urls:
                 client = SimClient(self.world.probes, [url], token=token, learn=False, timeout=_PATIENCE_S)
@@ -45,7 +48,8 @@ class _StreamRun(StoreRun):
 
     async def _check_entries(self, queue: AsyncQueue) -> None:
         """Checks that most jobs for a waiting worker are claimed by the entry that adds them."""
-        adding, claiming = set[int](), set[int]()
+        adding = set[int]()
+        claiming = set[int]()
 
         def note_entry(changes: list[Change]) -> None:
             entry = max(server._applied_batch_count for server in self.groups[0].servers.values())

@@ -19,7 +19,8 @@ from tools.shared_client.queue_model import QueueModel
 from tools.shared_client.queue_users import Producer
 from tools.shared_client.store import PREFIX, StoreRun
 
-_BACKLOG, _WORK_S = 30, 0.3
+_BACKLOG = 30
+_WORK_S = 0.3
 _PATIENCE_S = 30.0
 
 

@@ -23,7 +23,10 @@ from tools.shared_client.workload import UNAVAILABLE
 QUEUES = {"mail": (0, 0, 1, 100), "images": (-100, -1, 0, 0, 7)}
 
 # The node doesn't keep a large job for the retry of a request.
-_SMALL, _LARGE, _FAILS, _KILLS = b"small", bytes(MAX_STORED_RESULT_BYTES + 1), b"fails", b"kills"
+_SMALL = b"small"
+_LARGE = bytes(MAX_STORED_RESULT_BYTES + 1)
+_FAILS = b"fails"
+_KILLS = b"kills"
 _VALUES = (*[_SMALL] * 40, *[_LARGE] * 8, _FAILS, _FAILS, _KILLS)
 _DELAYS_S = (0.0, 0.0, 0.0, 0.05, 0.5, 2.0)
 _TIMEOUTS_S = (0.15, 1.0, 5.0, 5.0)
@@ -37,8 +40,10 @@ class Producer:
     """Puts and cancels jobs, and pauses queues."""
 
     def __init__(self, client: AsyncClient, model: QueueModel, clusters: HistoryGroupRegistry) -> None:
-        self._client, self._model = client, model
-        self._random, self._probes = clusters.world.random, clusters.world.probes
+        self._client = client
+        self._model = model
+        self._random = clusters.world.random
+        self._probes = clusters.world.probes
 
     def _new_job(self, queue: str, value: bytes, priority: int = 0, delay_s: float = 0.0) -> Job:
         jobs = self._model.jobs
@@ -49,8 +54,11 @@ class Producer:
     async def put(self) -> None:
         """Puts one job or several, sometimes with a write, whose condition may be false."""
         random = self._random
-        name, delay_s, draw = random.choice(tuple(QUEUES)), random.choice(_DELAYS_S), random.random()
-        queue, priority = self._client.queue(name), random.choice(QUEUES[name])
+        name = random.choice(tuple(QUEUES))
+        delay_s = random.choice(_DELAYS_S)
+        draw = random.random()
+        queue = self._client.queue(name)
+        priority = random.choice(QUEUES[name])
         values = random.choices(_VALUES, k=3 if draw < 0.2 else 1)
         job, *_ = jobs = [self._new_job(name, value, priority, delay_s) for value in values]
         options: dict[str, Any] = {"priority": priority, "timeout": random.choice(_TIMEOUTS_S)}
@@ -127,9 +135,13 @@ class WorkerProcess:
         concurrency: int,
     ) -> None:
         self.name = name
-        self._connect, self._model, self._sockets = connect, model, clusters.sockets
-        self._world, self._random = clusters.world, clusters.world.random
-        self._queues, self._concurrency = queues, concurrency
+        self._connect = connect
+        self._model = model
+        self._sockets = clusters.sockets
+        self._world = clusters.world
+        self._random = clusters.world.random
+        self._queues = queues
+        self._concurrency = concurrency
 
         # The loops of ended processes stay here, so that their coroutines aren't closed.
         self._loops: list[_ProcessLoop] = []

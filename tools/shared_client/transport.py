@@ -58,7 +58,9 @@ class _ObservedCall:
     """A ``WebSocketCall`` that counts its fate when it is first closed."""
 
     def __init__(self, call: WebSocketCall, request: Request, probes: Counter[str]) -> None:
-        self._call, self._request, self._probes = call, request, probes
+        self._call = call
+        self._request = request
+        self._probes = probes
         self._is_closed = False
 
     def __getattr__(self, name: str) -> Any:

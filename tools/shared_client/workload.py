@@ -64,10 +64,14 @@ class SharedClient:
 
         ``now`` is the history's clock.
         """
-        self.name, self.client = name, client
+        self.name = name
+        self.client = client
         self.outcomes = Counter[str]()
-        self._random, self._record, self._now = random, record, now
-        self._counter_key, self._read_key = f"{prefix}counter", f"{prefix}value"
+        self._random = random
+        self._record = record
+        self._now = now
+        self._counter_key = f"{prefix}counter"
+        self._read_key = f"{prefix}value"
         self._numbers = count()
 
         # This is the last mod_revision that a task has seen for each key, or 0 for a missing key.
@@ -85,7 +89,8 @@ class SharedClient:
 
     async def step(self, key: bytes) -> None:
         """Makes one call, which is usually about ``key``. Raises if its result is wrong."""
-        draw, revision = self._random.random(), self._mod_revisions.get(key, 0)
+        draw = self._random.random()
+        revision = self._mod_revisions.get(key, 0)
         value = f"{self.name}-{next(self._numbers)}".encode()
         unchanged = Condition(ConditionKind.REVISION_IN, (revision,))
         if draw < 0.2:
@@ -104,7 +109,8 @@ class SharedClient:
     async def check_counter(self) -> None:
         """Checks that each increment was applied once. Raises ``RaftkvError``, and can then be repeated."""
         item = await self.client.get(self._counter_key)
-        total, least = int(item.value) if item else 0, max(self._counted, default=0)
+        total = int(item.value) if item else 0
+        least = max(self._counted, default=0)
         if not least <= total <= self._increments:
             raise InvariantViolation(f"{self.name} has counted {total}, not {least} to {self._increments}")
 
@@ -160,12 +166,14 @@ class SharedClient:
 
     async def _call(self, call: Callable[[float], Awaitable[T]]) -> tuple[RecordedOutcome, T | None]:
         """Makes a call with a random timeout, and sometimes cancels it."""
-        random, result = self._random, None
+        random = self._random
+        result = None
         cancel_after_s = random.expovariate(1 / _CANCEL_AFTER_S) if random.random() < _CANCELLED else None
         try:
             async with asyncio.timeout(cancel_after_s) as cancellation:
                 result = await call(random.choice(_TIMEOUTS_S))
-            outcome, label = RecordedOutcome.OK, "ok"
+            outcome = RecordedOutcome.OK
+            label = "ok"
         except UNAVAILABLE as error:
             outcome = (
                 RecordedOutcome.FAIL
@@ -176,6 +184,7 @@ class SharedClient:
         except TimeoutError:
             if not cancellation.expired():
                 raise
-            outcome, label = RecordedOutcome.UNKNOWN, "cancelled"
+            outcome = RecordedOutcome.UNKNOWN
+            label = "cancelled"
         self.outcomes[label] += 1
         return outcome, result

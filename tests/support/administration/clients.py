@@ -90,7 +90,8 @@ class Clients:
 
     def _write(self, store: Store, node: Node, tag: str) -> bool:
         """Create a key, and perhaps delete another. Returns whether the first was acknowledged."""
-        content, key = store.contents[tag], f"{tag}/{next(self._numbers):06}"
+        content = store.contents[tag]
+        key = f"{tag}/{next(self._numbers):06}"
         store.written.add(key)
         is_created = self._change(node, "PUT", key)
         if is_created is not False:
@@ -141,7 +142,8 @@ class Clients:
 
     def _check_lock(self, store: Store, tag: str) -> None:
         """The lock has one holder, whichever group is asked. The next one gets a larger fencing token."""
-        content, path = store.contents[tag], f"/v1/locks/{quote(tag)}"
+        content = store.contents[tag]
+        path = f"/v1/locks/{quote(tag)}"
         node = store.nodes[next(self._numbers) % len(store.nodes)]
         holder = answered(node, self._token, "GET", path).body["holder"]
         token = holder["fencing_token"] if holder else 0

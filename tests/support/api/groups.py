@@ -49,7 +49,9 @@ class Groups:
         *,
         is_joined: bool = True,
     ) -> None:
-        self._loop, self._audit_logs, self._archives = loop, audit_logs, archives
+        self._loop = loop
+        self._audit_logs = audit_logs
+        self._archives = archives
         self.headers = [] if root_token is None else [("Authorization", f"Bearer {root_token}")]
         self.home, self.other = (self._node(name, root_token) for name in ("0" * 16, "1" * 16))
         if is_joined:

@@ -13,7 +13,8 @@ class TlsSocket(io.RawIOBase):
 
     def __init__(self, below: socket.socket, context: ssl.SSLContext, host: str = "127.0.0.1") -> None:
         self._below = below
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self.tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
         while True:
             try:

@@ -48,7 +48,8 @@ class Archived(Driven):
         """The prefix ``busy/`` gives way."""
         super().__init__()
         self.machine = machine or self.machine
-        self.store, self.wall_ms = self.machine.store, START_MS
+        self.store = self.machine.store
+        self.wall_ms = START_MS
         self.machine.wall_clock = lambda: self.wall_ms
         self.hub = WatchHub(self.store, lambda call: None)
         self.file = ArchiveFile(path, "cluster", uses_fsync=False)
@@ -84,7 +85,8 @@ class Archived(Driven):
         }
 
     async def watched(self, after: int, start: bytes = b"\x01", end: bytes | None = None) -> list[Change]:
-        found, more = [], True
+        found = []
+        more = True
         with Watch(self.hub, start, end, after, self.archive) as watch:
             while more:
                 await watch.prefetch_from_archive()

@@ -49,7 +49,8 @@ def tar_file(directory: Path, **parts: bytes) -> Path:
 
 def started(directory: Path, node: str = "n1") -> startup.StartupState:
     """What a server would start with, if this were its cluster's only initial member; the log is closed."""
-    nowhere, files = Address("127.0.0.1", 1), OsFileSystem()
+    nowhere = Address("127.0.0.1", 1)
+    files = OsFileSystem()
     config = Config(NodeId(node), directory, nowhere, nowhere, {NodeId(node): nowhere})
     loop = MemoryLoop()
     try:

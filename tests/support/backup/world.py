@@ -42,7 +42,9 @@ class Cluster(KvMachine):
 
     def __init__(self, world: World, cluster_id: str) -> None:
         super().__init__()
-        self.id, self.log, self.term = cluster_id, Log(), Term(1)
+        self.id = cluster_id
+        self.log = Log()
+        self.term = Term(1)
         self.skew_ms = 0  # of its clock
         self.wall_clock = lambda: world.now_ms + self.skew_ms
         self._world = world
@@ -146,7 +148,8 @@ def advised_ms(message: str) -> int:
 
 def written(world: World, count: int, *, apart_ms: int = 1000, every_s: float = 1e9) -> list[int]:
     """When each of the values from 0 on was written. Each has its own segment."""
-    copier, times = world.copier(every_s=every_s), []
+    copier = world.copier(every_s=every_s)
+    times = []
     for value in range(count):
         times.append(world.write(value, apart_ms))
         copy(copier)

@@ -12,7 +12,8 @@ from typing import Any
 from tests.support.api.node import RestNode
 
 # Unlike a free port, these can't be given to another test in the meantime.
-DEAD_URL, OTHER_DEAD_URL = "http://127.0.0.1:1", "http://127.0.0.1:2"
+DEAD_URL = "http://127.0.0.1:1"
+OTHER_DEAD_URL = "http://127.0.0.1:2"
 
 CUT = "closes the connection instead of executing the request"
 CUT_LATE = "closes the connection after executing the request"
@@ -47,7 +48,9 @@ class FaultyNode:
     """
 
     def __init__(self, node: RestNode, fault: Fault = None) -> None:
-        self.node, self.service, self.store = node, node.service, node.store
+        self.node = node
+        self.service = node.service
+        self.store = node.store
         self.fault = fault
         self.passes_reads = False
         self.requests: list[str] = []

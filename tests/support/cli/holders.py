@@ -6,7 +6,9 @@ from raftkv.database import AcquireRequest
 from raftkv.state_machine.store.locks import ELECTION, LOCK, SERVICE, LockId, LockQueue
 from tests.support.api.node import RestNode
 
-JOB, CRON, WEB = LockId(LOCK, b"job"), LockId(ELECTION, b"cron"), LockId(SERVICE, b"web")
+JOB = LockId(LOCK, b"job")
+CRON = LockId(ELECTION, b"cron")
+WEB = LockId(SERVICE, b"web")
 
 
 async def hold(node: RestNode, lock: LockId, value: bytes = b"") -> int:

@@ -30,7 +30,8 @@ class Local:
         self.first = first
         assert process.stdout is not None
         assert process.stderr is not None
-        self.stdout, self.stderr = process.stdout, process.stderr
+        self.stdout = process.stdout
+        self.stderr = process.stderr
 
     def introduction(self) -> str:
         lines = []

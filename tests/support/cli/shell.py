@@ -16,7 +16,8 @@ class Shell:
     """Runs commands as the user whose ``token`` it has, which is root at first."""
 
     def __init__(self, store: Store) -> None:
-        self.store, self.url = store, store.nodes[-1].url
+        self.store = store
+        self.url = store.nodes[-1].url
         self.token = ROOT_TOKEN
 
     def run(self, line: str, stdin: str | bytes | None = None, code: int = 0) -> Result:

@@ -20,7 +20,9 @@ class Account:
     """A user, and the file with its token."""
 
     def __init__(self, node: RestNode, admin: AsyncClient, file: Path) -> None:
-        self.node, self.admin, self.file = node, admin, file
+        self.node = node
+        self.admin = admin
+        self.file = file
         self._token_id = ""
 
     async def renew(self) -> None:

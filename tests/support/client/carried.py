@@ -24,7 +24,8 @@ class CarriedCalls:
 
 class _CountedCall:
     def __init__(self, call: WebSocketCall, carried: CarriedCalls) -> None:
-        self._call, self._carried = call, carried
+        self._call = call
+        self._carried = carried
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._call, name)

@@ -15,7 +15,8 @@ async def server(
 ) -> AsyncGenerator[tuple[str, list[bytes]]]:
     """Its URL, and the heads that it has read. It sends ``pieces``, then closes, unless it ``hangs``."""
     heads: list[bytes] = []
-    ended, served = asyncio.Event(), list[asyncio.Task[None]]()
+    ended = asyncio.Event()
+    served = list[asyncio.Task[None]]()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if (task := asyncio.current_task()) is not None:

@@ -10,7 +10,8 @@ from raftkv.client.requests import Request
 
 def record_calls(monkeypatch: pytest.MonkeyPatch, client: AsyncClient) -> list[str]:
     """The last parts of the paths of the client's calls that begin from now on."""
-    call, names = client._executor.call, list[str]()
+    call = client._executor.call
+    names = list[str]()
 
     async def recorded(request: Request, *more: Any) -> Any:
         names.append(request.path.rpartition("/")[2])

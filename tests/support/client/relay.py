@@ -41,7 +41,8 @@ class Link:
     """One connection of a client."""
 
     def __init__(self, client: asyncio.StreamWriter, node: asyncio.StreamWriter) -> None:
-        self.client, self.node = client, node
+        self.client = client
+        self.node = node
         self.is_socket = False
         self.loses_calls = self.loses_answers = False
 
@@ -67,7 +68,8 @@ class Relay:
 
         # With this response, the relay answers handshakes itself.
         self.impostor: bytes | None = None
-        self._host, self._prefix = host, prefix
+        self._host = host
+        self._prefix = prefix
         self._served: list[asyncio.Task[None] | None] = []
 
     async def __aenter__(self) -> Self:

@@ -35,7 +35,8 @@ async def kept_open(
             await connections.close()
         return
     with ThreadPoolExecutor(100) as threads, closing(CoroutineRunner()) as runner:
-        exchanges, loop = HttpSession(runner.runtime, runner.transport, tls), asyncio.get_running_loop()
+        exchanges = HttpSession(runner.runtime, runner.transport, tls)
+        loop = asyncio.get_running_loop()
         yield lambda *arguments: loop.run_in_executor(threads, runner.run, exchanges.fetch(*arguments))
 
 

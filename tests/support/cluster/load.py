@@ -207,7 +207,8 @@ class Load(_Writers):
 
     async def _write(self, node: Node, key: str) -> bool:
         """Return whether the node is still there."""
-        value, sent_at = key + self._filler, perf_counter()
+        value = key + self._filler
+        sent_at = perf_counter()
         is_there = True
         try:
             result = await self._put(self._session, node.url, key, value.encode())
@@ -252,7 +253,8 @@ class ReconnectingLoad(_Writers):
             if not connection.is_open:
                 node, connection = await self._connect(nodes)
                 self.reconnects += 1
-            key, sent_at = f"{self._prefix}{writer:02}/{number:06}", perf_counter()
+            key = f"{self._prefix}{writer:02}/{number:06}"
+            sent_at = perf_counter()
             try:
                 response = await connection.request("PUT", f"/v1/kv/{key}", DEADLINE_S, {}, key.encode())
                 result = outcome_of(response.status, response.body.decode())

@@ -39,7 +39,9 @@ class MemoryProcess(VirtualLoop):
         super().__init__(host.world, host.name)
         self.returncode: int | None = None
         self.has_ended = False
-        self._host, self._log_path, self._config = host, log_path, _config_of(arguments)
+        self._host = host
+        self._log_path = log_path
+        self._config = _config_of(arguments)
         self._signal_handlers: dict[int, Callable[[], object]] = {}
         self._earlier = [each for each in started if each._config.data_dir == self._config.data_dir]
         self._at_kill = self._config.data_dir.with_suffix(f".killed-{len(started)}")

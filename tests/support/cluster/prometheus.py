@@ -94,7 +94,8 @@ class Prometheus:
         self._expected.append({"expr": query, "eval_time": f"{now_s}s", "exp_samples": samples})
 
     def check(self, directory: Path) -> None:
-        rules, interval = RULES.read_text(), f"{self.interval_s}s"
+        rules = RULES.read_text()
+        interval = f"{self.interval_s}s"
         used = sorted(each for each in set[str]().union(*self.scrapes) if each.partition("{")[0] in rules)
         series = [{"series": each, "values": self._values(each)} for each in used]
         test = {"interval": interval, "input_series": series, "promql_expr_test": self._expected}

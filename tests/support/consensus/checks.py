@@ -113,7 +113,8 @@ class Checks:
                 )
 
     def _commit_moved(self, node: ConsensusNode, disks: Disks) -> None:
-        known, after = self._commits.get(node.node_id, Index(0)), node.commit_index
+        known = self._commits.get(node.node_id, Index(0))
+        after = node.commit_index
         check_commit_monotonic(node.node_id, known, after)
         if after == known:
             return
@@ -152,7 +153,9 @@ class Checks:
 
     def promise_left(self, promise: Envelope, hard_state: HardState, durable: list[Entry]) -> None:
         """A promise must be backed by its sender's disk at the moment it leaves."""
-        message, sender, term = promise.message, promise.sender, promise.term
+        message = promise.message
+        sender = promise.sender
+        term = promise.term
         if hard_state.current_term < term:
             raise InvariantViolation(f"{sender} promises in term {term}, its disk is at {hard_state}")
         match message:

@@ -61,7 +61,8 @@ class Cluster:
         paxos: Collection[str] = (),
     ) -> None:
         self.membership = Membership.from_voters(*names)
-        self.timing, self.limits = timing, limits
+        self.timing = timing
+        self.limits = limits
         chance = random.Random(seed).uniform
         self.uniform = uniform or (lambda name: chance)
         self.paxos = paxos
@@ -128,7 +129,8 @@ class Cluster:
 
     def turn(self, server: Server) -> None:
         """Carry out what a node's inputs led to, under the contract of ``Ready``."""
-        node, disk = server.node, server.disk
+        node = server.node
+        disk = server.disk
         assert node is not None
         while True:
             ready = node.take_ready()
@@ -211,7 +213,8 @@ class Cluster:
         return meta
 
     def _stream(self, server: Server, receiver: NodeId) -> None:
-        meta, node = server.disk.boundary, self.node(server.node_id)
+        meta = server.disk.boundary
+        node = self.node(server.node_id)
         assert meta.index >= node.log.boundary.index, "the log begins after what the snapshot covers"
         message = InstallSnapshot(meta, server.membership)
         envelope = Envelope(server.node_id, receiver, node.current_term, message)

@@ -197,7 +197,8 @@ class Player:
                 yield link
 
     def _do_deliver(self, *words: str) -> None:
-        patterns, most = list(words), None
+        patterns = list(words)
+        most = None
         if "first" in patterns:
             at = patterns.index("first")
             patterns, most = patterns[:at], int(patterns[at + 1])

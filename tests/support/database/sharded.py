@@ -43,7 +43,8 @@ class Link:
         self._identity = identity
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
-        store, address = self._store, self._address
+        store = self._store
+        address = self._address
         if store.fails() or address not in store.services or address in store.cut_off:
             raise NoQuorum("no connection")
         if self._identity and not self._identity.matches(store.services[address].database.sharding.identity):
@@ -89,7 +90,8 @@ class ShardedStore:
 
     def restore(self, address: str, backup: Backup) -> None:
         """Start a new cluster from a backup."""
-        machine, self._restores = KvMachine(), self._restores + 1
+        machine = KvMachine()
+        self._restores = self._restores + 1
         restoring = machine.create_restorer()
         for chunk in convert_for_new_cluster(backup.chunks, self._restores * 1_000_000):
             restoring.feed(chunk)

@@ -73,7 +73,8 @@ class WatchStream:
         path, self._request, response = message_types("Watch")
         self.received = defaultdict[int, list[Any]](list)
         self._fragments = defaultdict[int, list[Fields]](list)
-        self._requests, self._responses = SimpleQueue[bytes](), SimpleQueue[Any]()
+        self._requests = SimpleQueue[bytes]()
+        self._responses = SimpleQueue[Any]()
         call = rpc.channel.stream_stream(path, None, response.FromString)
         self._call = call(iter(self._requests.get, b""), metadata=list(rpc.metadata.items()))
         self._reader = Thread(target=self._read)
@@ -160,7 +161,9 @@ class Both:
 
     def __init__(self, cluster: LocalCluster, etcd_directory: Path, running: ExitStack) -> None:
         self.revision = 1
-        self._cluster, self._etcd_directory, self._running = cluster, etcd_directory, running
+        self._cluster = cluster
+        self._etcd_directory = etcd_directory
+        self._running = running
         self._connect()
 
     def _connect(self) -> None:

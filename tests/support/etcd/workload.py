@@ -75,7 +75,8 @@ class Workload:
         }
 
     def _compare(self) -> dict[str, Any]:
-        number, target = self.random.randrange, self.random.randrange(5)
+        number = self.random.randrange
+        target = self.random.randrange(5)
         operands = (
             number(3),
             self._revision(),

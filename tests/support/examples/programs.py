@@ -59,7 +59,8 @@ class Program:
     """A process and its children. They append to one log, so its lines are in the order of the events."""
 
     def __init__(self, command: str, log: Path, environment: dict[str, str]) -> None:
-        self.command, self._log = command, log
+        self.command = command
+        self._log = log
         with log.open("ab") as output:
             self.process = subprocess.Popen(
                 shlex.split(command),
@@ -132,7 +133,8 @@ class Site:
 
         A server at the URL ``instead`` takes the place of all nodes.
         """
-        directory, text = self.cluster.directory, (EXAMPLES / "nginx.conf").read_text()
+        directory = self.cluster.directory
+        text = (EXAMPLES / "nginx.conf").read_text()
         urls = {"8000": f"http://127.0.0.1:{self.app_port}", "8080": self.url}
         urls |= {f"800{number}": instead or node.url for number, node in enumerate(self.cluster.nodes, 1)}
         text = re.sub(r"127\.0\.0\.1:(\d+)", lambda match: urls[match[1]].removeprefix("http://"), text)
@@ -160,7 +162,8 @@ class Site:
     @asynccontextmanager
     async def visitors(self, *paths: str) -> AsyncIterator[Counter[int]]:
         """One for each path, which requests it again and again. Yields the counts of the statuses."""
-        statuses, has_ended = Counter[int](), False
+        statuses = Counter[int]()
+        has_ended = False
 
         async def visit(path: str) -> None:
             while not has_ended:

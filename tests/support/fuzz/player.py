@@ -26,7 +26,8 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
 from tests.support.state_machine.encoded import encode_put
 
-ME, PEERS = NodeId("n1"), (NodeId("n2"), NodeId("n3"))
+ME = NodeId("n1")
+PEERS = (NodeId("n2"), NodeId("n3"))
 LIMITS = ReplicaLimits(max_waiting_requests=20)
 
 

@@ -96,7 +96,8 @@ class Machine:
         if self.task is not None and not self.task.done():
             assert self.bootstrap is not None
             return self.bootstrap.handle_bootstrap_request(question)
-        asked, identity = decode_bootstrap_message(question), self.identity
+        asked = decode_bootstrap_message(question)
+        identity = self.identity
         if not identity.cluster_id or self.task is None or not isinstance(asked, InitialMemberMessage):
             return None
         log = Log(self.log)  # as a member that runs

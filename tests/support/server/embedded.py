@@ -48,7 +48,8 @@ def role(*prefixes: str) -> dict[str, object]:
     return {"permissions": [{"actions": ["read", "write"], "prefix": prefix} for prefix in prefixes]}
 
 
-OLD, NEW = "0" * 64, "1" * 64
+OLD = "0" * 64
+NEW = "1" * 64
 
 
 @asynccontextmanager

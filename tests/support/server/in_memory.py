@@ -119,7 +119,8 @@ class MemoryDisk:
 @pytest.fixture(autouse=True)
 def nodes_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """Import this into a ``conftest.py``. Then nodes, aiohttp and ``reserve_ports`` need no sockets there."""
-    seeds, servers = count(), dict[TcpAcceptor, Any]()
+    seeds = count()
+    servers = dict[TcpAcceptor, Any]()
     create_environment = OsEnvironment.__init__
 
     def with_virtual_clock(environment: OsEnvironment, *arguments: Any) -> None:

@@ -15,7 +15,8 @@ from raftkv.errors import Outcome
 from raftkv.state_machine.engine.sharding.owners import GroupIdentity
 from tests.support.virtual_time import advance
 
-OWN, THEIRS = GroupIdentity("store", "one", "first"), GroupIdentity("store", "two", "second")
+OWN = GroupIdentity("store", "one", "first")
+THEIRS = GroupIdentity("store", "two", "second")
 OF_USER = {FORWARDED_HEADER: "10.0.0.7", "Authorization": "Bearer of-a-user"}
 PUT = ForwardedRequest("PUT", "/v1/kv/a", OF_USER, b"1")
 GET = ForwardedRequest("GET", "/v1/kv/a", OF_USER, b"", is_idempotent=True)

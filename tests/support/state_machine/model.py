@@ -43,7 +43,8 @@ class Model:
             self.step({key: None for key, row in self.now.items() if row[5] == lease})
 
     def put(self, held: Held, key: bytes, value: bytes, content_type: str | None, lease: int) -> Row:
-        old, revision = held.get(key), self.revision + 1
+        old = held.get(key)
+        revision = self.revision + 1
         if old is None:
             return (value, revision, revision, 1, content_type, lease)
         return (value, old[1], revision, old[3] + (old[2] != revision), content_type, lease)
@@ -52,7 +53,8 @@ class Model:
         """By comparing each copy with the one before; in the order of keys within a revision."""
         found = []
         for revision in range(after + 1, self.revision + 1):
-            before, then = self.past[revision - 1], self.past[revision]
+            before = self.past[revision - 1]
+            then = self.past[revision]
             for key in sorted(before.keys() | then.keys()):
                 if before.get(key) != then.get(key):
                     found.append((revision, key, before.get(key), then.get(key)))

@@ -79,13 +79,16 @@ def written(files: FileSystem, path: Path) -> bytes:
 
 def apply(log: RecoveredLog, writes: Sequence[StorageWrite]) -> RecoveredLog:
     """The model: what ``log`` becomes by ``writes``, said in the plainest way."""
-    hard_state, boundary, entries = log.hard_state, log.boundary, log.entries
+    hard_state = log.hard_state
+    boundary = log.boundary
+    entries = log.entries
     for one in writes:
         hard_state = one.hard_state or hard_state
         if one.boundary is not None:
             ends = [boundary, *(SnapshotMeta(e.index, e.term, e.time_ms) for e in entries)]
             if all((e.index, e.term) != (one.boundary.index, one.boundary.term) for e in ends):
-                boundary, entries = one.boundary, []
+                boundary = one.boundary
+                entries = []
         for new in one.entries:
             entries = [*(old for old in entries if old.index < new.index), new]
     return RecoveredLog(hard_state, boundary, entries)

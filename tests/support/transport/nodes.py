@@ -243,7 +243,8 @@ def listening(name: str, peers: dict[str, str] | None = None, **settings: Any) -
 
 def frame(payload: bytes) -> bytes:
     """A binary WebSocket frame (RFC 6455, section 5.2), for tests that decide how the stream is cut."""
-    size, key = len(payload), bytes(4)
+    size = len(payload)
+    key = bytes(4)
     if size < 126:
         return bytes([0x82, 0x80 | size]) + key + payload
     code, length_bytes = (126, 2) if size < 1 << 16 else (127, 8)

@@ -17,7 +17,8 @@ from raftkv.transport.snapshot_transfer import (
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
 from tests.support.transport.nodes import identity
 
-N1, N2 = NodeId("n1"), NodeId("n2")
+N1 = NodeId("n1")
+N2 = NodeId("n2")
 
 
 @dataclass

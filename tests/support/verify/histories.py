@@ -51,7 +51,8 @@ def history(random: Random, size: int, *, keys: int, lost: float, overlap: float
     revision = 0
     for moment in range(size):
         action = any_action(random, keys, revision)
-        call, end = moment - random.random() * overlap, moment + random.random() * overlap
+        call = moment - random.random() * overlap
+        end = moment + random.random() * overlap
         if random.random() < lost:
             if random.random() < 0.6:
                 machine.do(action)

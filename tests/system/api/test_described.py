@@ -41,7 +41,8 @@ def caller(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Caller]:
         cluster=f"n1={peer}",
         root_token_file=token,
     )
-    node, loop = Node(config), LoopThread()
+    node = Node(config)
+    loop = LoopThread()
     loop.run(node.start())
     caller = Caller(node.url, ROOT_TOKEN)
     block_until(caller.is_ready, "a leader")

@@ -134,8 +134,10 @@ def test_a_download_that_ends_early_leaves_nothing(
     size_bytes: int, missing_bytes: int, serve: Serve, tmp_path: Path
 ) -> None:
     """No other node is asked once a download has begun."""
-    path, whole = tmp_path / "b", content(sample())
-    one, two = serve(response(whole[:size_bytes], missing_bytes=missing_bytes)), serve(response(whole))
+    path = tmp_path / "b"
+    whole = content(sample())
+    one = serve(response(whole[:size_bytes], missing_bytes=missing_bytes))
+    two = serve(response(whole))
     result = backup(path, endpoints=f"{one.url},{two.url}")
     assert result.exit_code == 1
     assert result.output.startswith(f"Error: {one.url}")

@@ -109,7 +109,8 @@ def test_a_single_backup_is_saved_checked_and_restored(node: RestNode, tmp_path:
 
 @pytest.mark.usefixtures("s3")
 def test_a_large_file_travels_in_parts(tmp_path: Path) -> None:
-    data, url = os.urandom(PART_BYTES + 1000), f"{BUCKET}/large"
+    data = os.urandom(PART_BYTES + 1000)
+    url = f"{BUCKET}/large"
     with open_destination(url) as sink:
         sink.write(data)
     backup.extract(url, tmp_path / "copy")
@@ -118,7 +119,8 @@ def test_a_large_file_travels_in_parts(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("s3")
 def test_scheduled_backups_are_rotated(node: RestNode, tmp_path: Path) -> None:
-    directory, said = parse_location(f"{BUCKET}/nightly/"), list[str]()
+    directory = parse_location(f"{BUCKET}/nightly/")
+    said = list[str]()
     foreign = next_backup_path(directory, datetime(2026, 1, 1, tzinfo=UTC))
     other = SnapshotEncoder(OwningNode("f" * 16, OWNER.node_id), BACKED_UP)
     with open_destination(str(foreign)) as sink:

@@ -64,7 +64,8 @@ def test_the_log_is_copied_while_a_snapshot_is_slow(monkeypatch: pytest.MonkeyPa
         objects.write_snapshot(*arguments)  # type: ignore[arg-type]
 
     monkeypatch.setattr(copier_module, "write_snapshot", write_late)
-    copier, times = world.copier(copies=False), list[int]()
+    copier = world.copier(copies=False)
+    times = list[int]()
     copier.copy_new_entries()
     for value in range(3):
         moment = world.write(value)

@@ -102,7 +102,8 @@ class Handler(BaseHTTPRequestHandler):
 
     def _send_object(self, content: bytes) -> None:
         headers = {"ETag": f'"{sha256(content).hexdigest()}"'}
-        status, first = 200, 0
+        status = 200
+        first = 0
         if "Range" in self.headers and self.server.lacks != "ranges: ignored":
             first = int(self.headers["Range"].removeprefix("bytes=").partition("-")[0])
             headers["Content-Range"] = f"bytes {first}-{len(content) - 1}/{len(content)}"

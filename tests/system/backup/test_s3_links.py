@@ -27,7 +27,8 @@ class Server(ThreadingHTTPServer):
         self.content = b""
         self.breaks = self.checks_before_upload = 0
         self.is_dead = False
-        self.checked, self.closed = Event(), Event()
+        self.checked = Event()
+        self.closed = Event()
         self.tls: ssl.SSLContext | None = None
 
     def get_request(self) -> tuple[socket.socket, object]:
@@ -120,7 +121,8 @@ def test_a_dead_link_is_noticed(server: Server, monkeypatch: pytest.MonkeyPatch)
 def test_a_private_ca_is_explained_and_can_be_trusted(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    files, context = node_files(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    files = node_files()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(files.certificate, files.key)
     server.tls = context
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"https://127.0.0.1:{server.server_port}")

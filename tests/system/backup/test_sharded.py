@@ -55,7 +55,8 @@ def shares(document: dict[str, Any]) -> list[tuple[str, int, int]]:
 
 
 def test_any_group_gives_a_backup_of_all(groups: Groups, tmp_path: Path) -> None:
-    g1, g2 = ("g1", 255, 1), ("g2", 1, 1)
+    g1 = ("g1", 255, 1)
+    g2 = ("g2", 1, 1)
     for node, expected in ((groups.home, [g1, g2]), (groups.other, [g2, g1])):
         path = tmp_path / "all.snap"
         done = json.loads(backup(path, "--force", "--output", "json", endpoints=node.url).output)
@@ -72,7 +73,8 @@ def test_standard_output_gets_the_tar_file(groups: Groups, file: Path) -> None:
 
 @pytest.mark.parametrize("groups", [ROOT_TOKEN], indirect=True)
 def test_all_groups_get_the_credentials(groups: Groups, tmp_path: Path) -> None:
-    path, token = tmp_path / "all.snap", tmp_path / "token"
+    path = tmp_path / "all.snap"
+    token = tmp_path / "token"
     token.write_text(ROOT_TOKEN)
     assert backup(path, endpoints=groups.other.url).exit_code == 1
     assert backup(path, "--token-file", str(token), endpoints=groups.other.url).exit_code == 0

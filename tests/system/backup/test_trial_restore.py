@@ -29,7 +29,8 @@ KEYS = 1_000  # without the one that has a lease
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
-    path, machine = tmp_path / "today.snap", sample(KEYS)
+    path = tmp_path / "today.snap"
+    machine = sample(KEYS)
     commands = [encode_level(FEATURE_LEVEL), encode_grant(60_000), encode_put(b"leased", b"v", lease=1)]
     commands += [encode_once("token", b"print", encode_put(b"once", b"v")), encode_delete(b"k000007")]
     machine.apply(0, machine.encode_batch(BatchId("n1", 1, 1, 1), commands))

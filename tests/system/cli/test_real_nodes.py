@@ -115,7 +115,8 @@ def test_any_key_arrives_unchanged(url: str) -> None:
 
 
 def test_the_default_limits(url: str, client: Client, tmp_path: Path) -> None:
-    longest, largest = "k" * 4096, bytes(1 << 20)
+    longest = "k" * 4096
+    largest = bytes(1 << 20)
     assert client.put(longest, largest).created
     for too_much in (
         lambda: client.put(longest + "k", "v"),
@@ -152,7 +153,8 @@ def test_a_learner_is_added_moved_and_removed(
 
 
 def test_snapshots_and_logs(single: LocalCluster, url: str, client: Client, tmp_path: Path) -> None:
-    file, own = tmp_path / "backup", single.nodes[0].data_dir
+    file = tmp_path / "backup"
+    own = single.nodes[0].data_dir
     assert b"".join(client.backup())
     output(url, f"backup {file}")
     assert "intact" in output(url, f"snapshot verify {file}")

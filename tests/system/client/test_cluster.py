@@ -27,8 +27,10 @@ async def test_writes_are_done_once_and_watches_see_each_once_whatever_nodes_do(
     """Tasks count, while the leader is killed, another is paused, and both come back; a watch, which began
     at the leader, and a view follow.
     """
-    cluster, done = raftkv_cluster, [0] * TASKS
-    moved, stop = asyncio.Event(), asyncio.Event()
+    cluster = raftkv_cluster
+    done = [0] * TASKS
+    moved = asyncio.Event()
+    stop = asyncio.Event()
     async with asyncio.timeout(DEADLINE_S), AsyncClient(raftkv_endpoints, timeout=DEADLINE_S) as client:
 
         async def count(task: int) -> None:
@@ -129,7 +131,8 @@ def test_nodes_take_no_modules_from_where_they_are_started(
 def test_a_failing_job_does_not_block_a_queue_that_has_filled_the_store(option: tuple[str, str]) -> None:
     """The quota that follows from the memory also counts some bytes for each key."""
     with LocalCluster(nodes=1, options=option) as cluster, cluster.client(timeout=DEADLINE_S) as client:
-        queue, count = client.queue("full", ttl=3600, max_attempts=2), 0
+        queue = client.queue("full", ttl=3600, max_attempts=2)
+        count = 0
         with suppress(QuotaExceeded):
             while queue.put(bytes(3000)):
                 count += 1

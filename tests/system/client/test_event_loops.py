@@ -18,7 +18,8 @@ from tests.support.waiting import DEADLINE_S
 def test_what_one_event_loop_has_begun_can_be_ended_on_the_next(node: RestNode) -> None:
     """A client, and what it holds, outlive ``asyncio.run``."""
     client = AsyncClient(node.url, timeout=DEADLINE_S, learn=False)
-    lock, view = client.lock("two loops", ttl=3600), client.view("two loops/")
+    lock = client.lock("two loops", ttl=3600)
+    view = client.view("two loops/")
     registration = client.register("two loops", "here:1", ttl=3600)
 
     async def begin() -> None:

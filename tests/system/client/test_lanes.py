@@ -22,7 +22,8 @@ from tests.support.waiting import DEADLINE_S, block_until
 @pytest.mark.parametrize("stop_at", range(12))
 def test_a_stopped_thread_holds_up_no_other_and_loses_no_place(stop_at: int) -> None:
     runtime = ThreadRuntime()
-    lane, lines = AdaptiveConcurrencyLimiter(runtime, INITIAL_CALL_LIMIT), 0
+    lane = AdaptiveConcurrencyLimiter(runtime, INITIAL_CALL_LIMIT)
+    lines = 0
     assert all(lane.try_acquire(ticket) for ticket in range(INITIAL_CALL_LIMIT))
 
     def call() -> None:
@@ -43,7 +44,8 @@ def test_a_stopped_thread_holds_up_no_other_and_loses_no_place(stop_at: int) -> 
             lines += 1
         return trace
 
-    other, former = threading.Thread(target=call), sys.gettrace()
+    other = threading.Thread(target=call)
+    former = sys.gettrace()
     other.start()
     block_until(lambda: bool(lane._waiting_tickets))
     sys.settrace(trace)

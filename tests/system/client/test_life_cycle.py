@@ -79,7 +79,8 @@ def test_the_revision_of_a_watch_leaves_out_what_was_only_read_ahead(
 
 
 def test_a_stop_in_a_signal_handler_does_not_wait_for_other_threads(client: Client) -> None:
-    began, has_returned = threading.Event(), threading.Event()
+    began = threading.Event()
+    has_returned = threading.Event()
 
     def work(*_: object) -> None:
         began.set()

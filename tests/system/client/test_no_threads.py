@@ -25,7 +25,8 @@ def test_a_write_succeeds_although_it_cannot_be_hedged(
     raftkv_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, spare_threads: int
 ) -> None:
     """Hedging needs three threads, and learning the members another one."""
-    start_thread, started = threads.start_thread, count()
+    start_thread = threads.start_thread
+    started = count()
 
     def start_if_spare(run: Callable[[], object]) -> None:
         if next(started) >= spare_threads:

@@ -104,7 +104,8 @@ async def test_nothing_is_sent_if_a_tunnel_is_refused(
 @asynccontextmanager
 async def tunnel(tls: ssl.SSLContext) -> AsyncGenerator[tuple[str, list[bytes]]]:
     """A proxy that is also the node at the end of each tunnel. Its URL, and the heads that it has read."""
-    heads, served = list[bytes](), list[asyncio.Task[None] | None]()
+    heads = list[bytes]()
+    served = list[asyncio.Task[None] | None]()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         served.append(asyncio.current_task())
@@ -137,7 +138,8 @@ async def test_tls_goes_through_a_tunnel_to_the_right_node(
                 for _ in range(2):
                     await asyncio.to_thread(client._runner.run, client._executor.get_json("/v1/kv/k"))
 
-    ca, tls = CertificateAuthority(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    ca = CertificateAuthority(tmp_path)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(*ca.issue_node_cert(["node.test"])[1:])
     async with tunnel(tls) as (url, heads):
         monkeypatch.setenv("HTTPS_PROXY", url)

@@ -67,7 +67,9 @@ def test_a_new_queue_object_for_each_job_costs_no_threads(client: Client) -> Non
 
 @pytest.mark.parametrize("is_loop", [False, True])
 def test_a_job_starts_no_thread(client: Client, monkeypatch: pytest.MonkeyPatch, is_loop: bool) -> None:
-    queue, start_thread, starts = client.queue("q", ttl=TTL_S, time_limit=TTL_S), threads.start_thread, []
+    queue = client.queue("q", ttl=TTL_S, time_limit=TTL_S)
+    start_thread = threads.start_thread
+    starts = []
 
     def counted(run: Callable[[], object]) -> None:
         starts.append(run)
@@ -106,7 +108,8 @@ def test_the_grace_period_ends_a_later_job_of_a_blocking_worker(client: Client) 
 
 
 def test_the_threads_of_a_worker_share_several_queues(client: Client) -> None:
-    together, names = threading.Barrier(3, timeout=DEADLINE_S), set()
+    together = threading.Barrier(3, timeout=DEADLINE_S)
+    names = set()
     queues = [client.queue(name, ttl=TTL_S) for name in "ab"]
 
     def function(job: Job) -> None:
@@ -172,7 +175,8 @@ def test_the_blocking_client_manages_a_queue(client: Client) -> None:
 
 
 def test_a_reopened_client_uses_no_lease_that_it_has_stopped_renewing(node: RestNode) -> None:
-    client, leases = Client(node.url, timeout=DEADLINE_S, learn=False), set()
+    client = Client(node.url, timeout=DEADLINE_S, learn=False)
+    leases = set()
     queue = client.queue("q", ttl=TTL_S)
     for _ in range(2):
         with client:
@@ -183,7 +187,8 @@ def test_a_reopened_client_uses_no_lease_that_it_has_stopped_renewing(node: Rest
 
 
 def test_threads_let_a_suspect_job_run_alone(client: Client) -> None:
-    queue, running = client.queue("q", ttl=TTL_S, max_attempts=1), {}
+    queue = client.queue("q", ttl=TTL_S, max_attempts=1)
+    running = {}
     queue.put("suspect")
     queue.get()
     client.revoke(client.leases()[0].lease)
@@ -207,7 +212,8 @@ def test_threads_let_a_suspect_job_run_alone(client: Client) -> None:
 def test_a_command_works_on_jobs_and_finishes_one_after_sigterm(
     node: RestNode, client: Client, tmp_path: Path
 ) -> None:
-    queue, go = client.queue("q"), tmp_path / "go"
+    queue = client.queue("q")
+    go = tmp_path / "go"
     queue.put_many({"1": "bad", "2": "slow", "3": "next"})
     script = f'[ "$(cat)" = slow ] || exit 7; echo $RAFTKV_JOB_ID; until [ -e {go} ]; do sleep 0.05; done'
     options = ("--max-attempts", "1", "--ttl", "1h", "--grace", "1h")

@@ -197,7 +197,8 @@ async def test_a_lock_with_a_fence(stage: Stage, raftkv_client: Client, tmp_path
 
 async def test_services(stage: Stage, raftkv_client: Client) -> None:
     serve, ask = blocks("Service discovery", "python")
-    one, other = await stage.start(serve), await stage.start(serve)
+    one = await stage.start(serve)
+    other = await stage.start(serve)
     first, second = [(await each.line(r"listening on ([\d.:]+)"))[1] for each in (one, other)]
     client = await stage.start(ask)
     await client.line("2 running")
@@ -219,7 +220,8 @@ async def test_services(stage: Stage, raftkv_client: Client) -> None:
 async def test_a_counter(stage: Stage, raftkv_endpoints: str, raftkv_client: Client) -> None:
     part = "Counter"
     (text,), (increment,) = blocks(part, "python"), blocks(part, "sh")
-    one, other = await stage.start(text), await stage.start(text)
+    one = await stage.start(text)
+    other = await stage.start(text)
     one.tell("a\nb\n")
     await one.line("b: counted")
     one.process.kill()

@@ -53,7 +53,8 @@ def test_ctrl_c_while_a_thread_starts_loses_no_item(has_started: bool) -> None:
 
 
 async def test_a_lock_takes_three_writes_and_one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    started, start = [], threads.start_thread
+    started = []
+    start = threads.start_thread
     monkeypatch.setattr(threads, "start_thread", lambda run: (started.append(run), start(run)))
     granted = Answer({"lease": 7, "ttl_ms": 3_600_000, "revision": 1}, 201)
     locked = Answer({"name": "l", "lease": 7, "fencing_token": 2, "key": "x"})

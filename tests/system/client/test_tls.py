@@ -87,7 +87,8 @@ def test_a_client_with_a_certificate(node: RestNode, monkeypatch: pytest.MonkeyP
 
 
 def test_what_does_not_fit_is_said(node: RestNode, plain: RestNode, tmp_path: Path) -> None:
-    other, alice = ca("another").issue_user_cert("mallory"), user_files()
+    other = ca("another").issue_user_cert("mallory")
+    alice = user_files()
     cases = [
         (url(node), {"ca": other.ca}, "the node's certificate is rejected: self-signed certificate"),
         (url(node), {"ca": ""}, "the node's certificate is rejected: self-signed certificate"),
@@ -123,7 +124,8 @@ def test_what_does_not_fit_is_said(node: RestNode, plain: RestNode, tmp_path: Pa
 
 
 def test_an_untrusted_ca_is_not_taken_for_a_stopped_cluster(node: RestNode) -> None:
-    dead, other = "https://127.0.0.1:1", str(ca("another").path)
+    dead = "https://127.0.0.1:1"
+    other = str(ca("another").path)
     with (
         raftkv.Client([dead, url(node)], ca=other, timeout=DEADLINE_S) as client,
         pytest.raises(raftkv.Unreachable) as caught,

@@ -24,7 +24,8 @@ from tests.support.waiting import DEADLINE_S
 
 @pytest.fixture
 def provider() -> Iterator[TracerProvider]:
-    provider, instrumentors = TracerProvider(), (URLLib3Instrumentor(), AioHttpClientInstrumentor())
+    provider = TracerProvider()
+    instrumentors = (URLLib3Instrumentor(), AioHttpClientInstrumentor())
     for each in instrumentors:
         each.instrument(tracer_provider=provider)
     yield provider
@@ -68,7 +69,8 @@ async def test_each_attempt_is_a_span_of_the_callers_trace(
 async def test_calls_keep_their_spans_although_a_socket_is_open(
     provider: TracerProvider, node: RestNode, is_blocking: bool
 ) -> None:
-    exporter, keys = InMemorySpanExporter(), [f"k{number}" for number in range(10)]
+    exporter = InMemorySpanExporter()
+    keys = [f"k{number}" for number in range(10)]
     provider.add_span_processor(SimpleSpanProcessor(exporter))
 
     async def work(key: str) -> None:

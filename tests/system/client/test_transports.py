@@ -176,7 +176,8 @@ def test_connecting_ends_with_the_client() -> None:
 
 async def test_closing_does_not_wait_for_the_node_to_end_tls() -> None:
     """The event loop may end right afterwards, and then nothing would close the socket."""
-    files, tls = node_files(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    files = node_files()
+    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     tls.load_cert_chain(files.certificate, files.key)
     exchanges = HttpSession(
         EventLoopRuntime(), AiohttpTransport(), lambda: ssl.create_default_context(cafile=files.ca)
@@ -328,7 +329,8 @@ async def test_a_node_that_dies_on_a_reused_connection(method: str) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.close()
 
-    listening, connections = await asyncio.start_server(answer_once, "127.0.0.1", 0), on_aiohttp()
+    listening = await asyncio.start_server(answer_once, "127.0.0.1", 0)
+    connections = on_aiohttp()
     url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
     await connections.fetch(GET, url, DEADLINE_S)
     with pytest.raises(IdleConnectionClosed):
@@ -339,7 +341,8 @@ async def test_a_node_that_dies_on_a_reused_connection(method: str) -> None:
 def test_a_socket_stays_open_while_it_is_checked_for_reuse(monkeypatch: pytest.MonkeyPatch) -> None:
     """Another thread may close the client at that moment."""
     ours, theirs = socket.socketpair()
-    kept, was_open = urllib3_transport._HttpClientSocket(ours), list[bool]()
+    kept = urllib3_transport._HttpClientSocket(ours)
+    was_open = list[bool]()
 
     def close_meanwhile(*_: object) -> bool:
         kept.abort()

@@ -39,7 +39,8 @@ class InThreads:
     """Gives a ``Client`` the methods of an ``AsyncClient``."""
 
     def __init__(self, client: Client) -> None:
-        self.blocking, self._executor = client, client._executor
+        self.blocking = client
+        self._executor = client._executor
 
     def __getattr__(self, name: str) -> Any:
         return lambda *args, **options: asyncio.to_thread(getattr(self.blocking, name), *args, **options)

@@ -18,7 +18,8 @@ BUMP_REVISION = 1_000_000
 
 @pytest.mark.deep
 async def test_restore_a_backup_taken_under_load(tmp_path: Path) -> None:
-    path, writes = tmp_path / "backup.snap", Writes()
+    path = tmp_path / "backup.snap"
+    writes = Writes()
     for name in ("old", "new"):
         (tmp_path / name).mkdir()
     async with running(tmp_path / "old") as old:

@@ -12,7 +12,9 @@ from tests.support.cluster.forked import ForkedNode
 from tests.support.cluster.harness import ERROR_PREFIX, Node, running
 from tests.support.waiting import until
 
-USAGE, UNUSABLE, CONFIG = 2, 73, 78
+USAGE = 2
+UNUSABLE = 73
+CONFIG = 78
 
 
 async def run_invalid(*arguments: str) -> tuple[int, str]:

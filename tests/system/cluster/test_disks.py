@@ -40,7 +40,8 @@ async def test_a_full_disk(tmp_path: Path, leads: bool) -> None:
     async with running(tmp_path) as cluster:
         leader = await cluster.leader()
         node = leader if leads else cluster.others(leader)[0]
-        writes, others_writes = Writes(), Writes()
+        writes = Writes()
+        others_writes = Writes()
         async with (
             Load(cluster.others(node), "load/others/", writes=others_writes) as others,
             Load([node], "load/own/", writes=writes) as own,
@@ -62,7 +63,8 @@ async def test_a_full_filesystem(tmp_path: Path) -> None:
     with small_filesystem(tmp_path / "n1", "8m"):
         async with running(tmp_path, size=1) as cluster:
             (node,) = cluster.nodes
-            value, stored = "x" * 100_000, 0
+            value = "x" * 100_000
+            stored = 0
             while (reply := await cluster.put(node, f"k{stored}", value)).status == 201:
                 stored += 1
             assert (reply.status, reply.body["code"]) == (507, "disk_full")

@@ -63,7 +63,8 @@ async def _append(cluster: Cluster, history: _History, number: int) -> None:
     attempt = 0
     while not history.over:
         attempt += 1
-        node, token = cluster.nodes[(number + attempt) % len(cluster.nodes)], f"{number}.{attempt}"
+        node = cluster.nodes[(number + attempt) % len(cluster.nodes)]
+        token = f"{number}.{attempt}"
         await _append_once(cluster, history, node, token)
 
 

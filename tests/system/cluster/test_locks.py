@@ -27,7 +27,8 @@ async def token_of(command: asyncio.subprocess.Process) -> int:
 
 @pytest.mark.deep
 async def test_commands_run_one_after_the_other_also_if_one_is_killed(tmp_path: Path) -> None:
-    guarded, began = tmp_path / "guarded", tmp_path / "began"
+    guarded = tmp_path / "guarded"
+    began = tmp_path / "began"
     async with running(tmp_path, size=1) as cluster:
         (node,) = cluster.nodes
         # mkdir fails if both commands run at the same time.

@@ -26,7 +26,8 @@ async def test_clients_continue_with_the_new_cluster(
 ) -> None:
     async with running(tmp_path, size=1) as cluster, asyncio.timeout(2 * DEADLINE_S):
         (node,) = cluster.nodes
-        path, options = tmp_path / "backup.snap", () if bump is None else ("--bump-revision", bump)
+        path = tmp_path / "backup.snap"
+        options = () if bump is None else ("--bump-revision", bump)
         async with AsyncClient(node.url, timeout=DEADLINE_S) as client, client.view("") as view:
             await client.put("k", "old")
             await backup(cluster, path)
@@ -58,7 +59,9 @@ async def test_clients_continue_with_the_new_cluster(
 @pytest.mark.deep
 async def test_a_second_restore_of_a_backup_uses_no_revision_or_lease_again(tmp_path: Path) -> None:
     async with running(tmp_path, size=3) as cluster, asyncio.timeout(3 * DEADLINE_S):
-        path, seen, leases = tmp_path / "backup.snap", [], []
+        path = tmp_path / "backup.snap"
+        seen = []
+        leases = []
         await backup(cluster, path)
         for attempt in (1, 0):  # it is the time of the start that counts
             for node in cluster.nodes:

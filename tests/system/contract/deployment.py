@@ -78,7 +78,8 @@ class Deployment:
     """``origins.deployed`` builds one."""
 
     def __init__(self, configuration: Configuration, directory: Path) -> None:
-        self.configuration, self.directory = configuration, directory
+        self.configuration = configuration
+        self.directory = directory
         self.groups: dict[str, list[Node]] = {}
         self.anonymous = self.root = self.admin = self.app = User()
         """``root`` has the root token, ``admin`` may do everything, ``app`` may use the promises' keys."""
@@ -169,7 +170,8 @@ class Deployment:
 
     async def leader(self) -> Node:
         """Of the ``owners``, which must all run."""
-        clients, found = {node: self.rest(self.admin, node) for node in self.owners}, []
+        clients = {node: self.rest(self.admin, node) for node in self.owners}
+        found = []
 
         async def agreed() -> bool:
             names = {(await each.request("GET", "/v1/status"))["leader"] for each in clients.values()}

@@ -36,7 +36,9 @@ from tests.support.etcd.grpc_client import message_types
 from tests.support.waiting import DEADLINE_S
 
 LONG_TTL_S = 3600  # no promise takes as long
-APPLIED, NOT_APPLIED, UNKNOWN = "applied", "not_applied", "unknown"
+APPLIED = "applied"
+NOT_APPLIED = "not_applied"
+UNKNOWN = "unknown"
 # What a client may be told when nodes fail.
 UNAVAILABLE = ("unreachable", "no_quorum", "timeout", "shutting_down", "moved")
 
@@ -46,7 +48,9 @@ class Failure(Exception):
 
     def __init__(self, code: str, outcome: str, detail: str) -> None:
         super().__init__(f"{code} ({outcome}): {detail}")
-        self.code, self.outcome, self.detail = code, outcome, detail
+        self.code = code
+        self.outcome = outcome
+        self.detail = detail
 
 
 class Entry(NamedTuple):
@@ -90,7 +94,9 @@ class FrontEnd(ABC):
     """Every method raises ``Failure``. After a node has failed, the next request goes to the next one."""
 
     def __init__(self, endpoints: Sequence[Endpoint], user: User, timeout_s: float = DEADLINE_S) -> None:
-        self.endpoints, self.user, self.timeout_s = list(endpoints), user, timeout_s
+        self.endpoints = list(endpoints)
+        self.user = user
+        self.timeout_s = timeout_s
 
     @property
     def carried_calls(self) -> int:
@@ -227,7 +233,8 @@ class Rest(FrontEnd):
         await self.request("DELETE", f"/v1/kv/{quote(key)}")
 
     async def scan(self, prefix: str) -> dict[str, Entry]:
-        found, query = {}, {"prefix": prefix, "limit": 1000}
+        found = {}
+        query = {"prefix": prefix, "limit": 1000}
         while True:
             page = await self.request("GET", "/v1/kv", query)
             found |= {item["key"]: self._entry(item) for item in page["items"]}
@@ -250,7 +257,8 @@ class Rest(FrontEnd):
 
     @asynccontextmanager
     async def lock(self, name: str) -> AsyncIterator[int]:
-        path, lease = f"/v1/locks/{quote(name, safe='')}", {"lease": await self.grant(LONG_TTL_S, name)}
+        path = f"/v1/locks/{quote(name, safe='')}"
+        lease = {"lease": await self.grant(LONG_TTL_S, name)}
         yield (await self.request("POST", path, {"wait": "1h"}, json=lease))["fencing_token"]
         await self.request("DELETE", path, lease)
 
@@ -335,7 +343,8 @@ class AsyncClient(FrontEnd):
         options = {"timeout": timeout_s, "learn": len(urls) > 1, "websocket": websocket}
         self._client = self.made(urls, **options, **login, **tls)
         self._carried = CarriedCalls(self._client)
-        self._opening_key, self._opening = opening_key, asyncio.Lock()
+        self._opening_key = opening_key
+        self._opening = asyncio.Lock()
 
     @property
     def carried_calls(self) -> int:
@@ -536,7 +545,8 @@ class Etcd(FrontEnd):
         self._connect()
 
     def _connect(self) -> None:
-        address, user = self.endpoints[0].url.partition("://")[2], self.user
+        address = self.endpoints[0].url.partition("://")[2]
+        user = self.user
         options = [("grpc.use_local_subchannel_pool", 1), ("grpc.enable_retries", 0)]
         if user.ca is None:
             self._channels.append(grpc.aio.insecure_channel(address, options))

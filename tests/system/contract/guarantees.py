@@ -78,7 +78,8 @@ async def earlier_keys_and_leases_are_there(store: Store) -> None:
 
 @promise(RESTORE)
 async def numbers_are_not_used_again(store: Store) -> None:
-    client, earlier = store.connect(), store.earlier
+    client = store.connect()
+    earlier = store.earlier
     assert await client.put(store.key(), "v") > earlier.last_revision
     assert await client.grant(LONG_TTL_S, store.key()) not in (earlier.lease, earlier.last_lease)
     async with client.lock(EARLIER_LOCK) as fencing_token:
@@ -96,7 +97,8 @@ async def revisions_from_before_a_restore_are_gone(store: Store) -> None:
 
 @promise("2xx", "linearizability")
 async def every_node_shows_an_acknowledged_write(store: Store) -> None:
-    key, clients = store.key(), [store.connect(None, node) for node in store.nodes]
+    key = store.key()
+    clients = [store.connect(None, node) for node in store.nodes]
     for version, writer in enumerate(clients, 1):
         written = Entry(f"v{version}", await writer.put(key, f"v{version}"), version)
         assert [await reader.get(key) for reader in clients] == [written] * len(clients)
@@ -106,7 +108,8 @@ async def every_node_shows_an_acknowledged_write(store: Store) -> None:
 
 @promise('error with `"outcome": "not_applied"`')
 async def a_refused_write_changes_nothing(store: Store) -> None:
-    client, key = store.connect(), store.key()
+    client = store.connect()
+    key = store.key()
     first = await client.put(key, "first")
     lease = await client.grant(LONG_TTL_S, key)
     await client.revoke(lease)
@@ -121,7 +124,8 @@ async def a_refused_write_changes_nothing(store: Store) -> None:
 
 @promise("linearizability")
 async def one_of_several_conditional_writes_wins(store: Store) -> None:
-    key, clients = store.key(), [store.connect(None, node) for node in store.nodes * 2]
+    key = store.key()
+    clients = [store.connect(None, node) for node in store.nodes * 2]
     revision = await clients[0].put(key, "")
     writes = (client.put(key, str(at), if_revision=revision) for at, client in enumerate(clients))
     results = await asyncio.gather(*writes, return_exceptions=True)
@@ -132,7 +136,9 @@ async def one_of_several_conditional_writes_wins(store: Store) -> None:
 
 @promise("2xx", 'error with `"outcome": "not_applied"`', when=lambda c: c.has_python_client)
 async def concurrent_calls_keep_their_own_results(store: Store) -> None:
-    client, old, rounds = store.connect(), store.key("old"), itertools.count()
+    client = store.connect()
+    old = store.key("old")
+    rounds = itertools.count()
     entry = Entry("old", await client.put(old, "old"), version=1)
     lease = await client.grant(LONG_TTL_S, old)
     await client.revoke(lease)
@@ -164,7 +170,8 @@ async def concurrent_calls_keep_their_own_results(store: Store) -> None:
 
     async def call_together() -> int:
         """Returns how many of the calls were answered over a WebSocket."""
-        prefix, callers = store.key(f"{next(rounds)}/"), (write, transact, read, break_rules, intrude) * 4
+        prefix = store.key(f"{next(rounds)}/")
+        callers = (write, transact, read, break_rules, intrude) * 4
         before = client.carried_calls
         async with asyncio.TaskGroup() as tasks:
             for number, caller in enumerate(callers):
@@ -192,7 +199,8 @@ async def a_stale_read_includes_the_nodes_own_writes(store: Store) -> None:
 
 @promise("safe retries", when=lambda c: c.api != Api.ETCD)  # it has no idempotency keys
 async def a_repeated_write_is_applied_once(store: Store) -> None:
-    key, once = store.key(), "a write that is repeated"
+    key = store.key()
+    once = "a write that is repeated"
     revision = await store.connect().put(key, "v", idempotency_key=once)
     await store.after_a_move()
     (await store.leader()).kill()
@@ -207,7 +215,8 @@ async def a_repeated_write_is_applied_once(store: Store) -> None:
 
 @promise("bounded work")
 async def too_much_work_is_refused(store: Store) -> None:
-    client, values = store.connect(), {store.key(str(number)): "v" for number in range(450)}
+    client = store.connect()
+    values = {store.key(str(number)): "v" for number in range(450)}
     with refused("too_costly"):
         await client.transact(values)
     assert await client.scan(store.key()) == {}
@@ -218,7 +227,9 @@ async def too_much_work_is_refused(store: Store) -> None:
 
 @promise("exclusive locks")
 async def a_lock_has_one_holder_at_a_time(store: Store) -> None:
-    name, counter, fencing_tokens = store.key("lock"), store.key("counter"), []
+    name = store.key("lock")
+    counter = store.key("counter")
+    fencing_tokens = []
 
     async def count(client: FrontEnd) -> None:
         for _ in range(3):
@@ -236,7 +247,9 @@ async def a_lock_has_one_holder_at_a_time(store: Store) -> None:
 
 @promise("exclusive locks")
 async def a_lock_goes_to_the_next_client_that_still_waits(store: Store) -> None:
-    name, holder, leaving = store.key("lock"), store.connect(), store.connect()
+    name = store.key("lock")
+    holder = store.connect()
+    leaving = store.connect()
 
     async def wait(client: FrontEnd) -> int:
         async with client.lock(name) as fencing_token:
@@ -261,7 +274,8 @@ async def a_lock_goes_to_the_next_client_that_still_waits(store: Store) -> None:
 
 @promise("full lifetimes")
 async def a_lease_expires_but_not_early(store: Store) -> None:
-    client, key = store.connect(), store.key()
+    client = store.connect()
+    key = store.key()
     began_s = time.monotonic()
     lease = await client.grant(1, key)
     with suppress(Failure):  # on a busy machine, it may be too late for these
@@ -285,7 +299,8 @@ async def a_lease_expires_but_not_early(store: Store) -> None:
 @promise("complete watches")
 async def a_watch_gets_each_change_once_and_in_order(store: Store) -> None:
     """Also if its shard moves away and back, and its node crashes."""
-    prefix, victim = store.key(), await store.leader()
+    prefix = store.key()
+    victim = await store.leader()
     watcher = store.connect(None, *sorted(store.entries, key=lambda node: node is not victim))
 
     async def crash() -> None:
@@ -424,7 +439,8 @@ async def a_minority_serves_only_stale_reads(store: Store) -> None:
     async with store.shard_at_rest():
         left = await store.leader()
         asked = left if left in store.entries else store.entries[0]
-        patient, hasty = store.connect(None, asked), store.connect(None, asked, timeout_s=0.5)
+        patient = store.connect(None, asked)
+        hasty = store.connect(None, asked, timeout_s=0.5)
         committed = Entry("committed", await patient.put(key, "committed"), version=1)
         await store.eventually(lambda: hasty.get(key))  # it has logged in
         assert await store.connect(None, left).get(key) == committed
@@ -443,7 +459,8 @@ async def a_minority_serves_only_stale_reads(store: Store) -> None:
 
 @promise("there is no leader for a while")
 async def the_time_without_a_leader_does_not_count_for_leases(store: Store) -> None:
-    outage_s, operator = 1.5, store.rest(store.admin)
+    outage_s = 1.5
+    operator = store.rest(store.admin)
     async with store.shard_at_rest():
         began_s = time.monotonic()
         lease = await store.connect().grant(LONG_TTL_S, store.key())

@@ -22,7 +22,8 @@ class History:
     """With the configuration's client, or else over REST: etcd's API has no such requests."""
 
     def __init__(self, store: Store, user: User | None = None) -> None:
-        self._rest, self._python = store.rest(user or store.app), store.connect(user)
+        self._rest = store.rest(user or store.app)
+        self._python = store.connect(user)
 
     async def _call(self, name: str, **arguments: Any) -> Any:
         """None: there is no client."""
@@ -65,7 +66,9 @@ class History:
 
 async def moment_of(store: Store, key: str) -> str:
     """The time of a key's last change, once later changes get a later one in every group."""
-    client, history, tick = store.connect(), History(store), store.key()[:-1] + "-tick"
+    client = store.connect()
+    history = History(store)
+    tick = store.key()[:-1] + "-tick"
     time: str = (await history.versions(key))[0]["time"]
 
     async def has_passed() -> bool:
@@ -78,7 +81,9 @@ async def moment_of(store: Store, key: str) -> str:
 
 @promise("Look at the past")
 async def every_node_has_each_version(store: Store) -> None:
-    client, key, began = store.connect(), store.key("k"), datetime.now(UTC)
+    client = store.connect()
+    key = store.key("k")
+    began = datetime.now(UTC)
     await client.put(key, "1")
     first = await moment_of(store, key)
     await store.after_a_move()
@@ -116,7 +121,8 @@ async def the_time_before_a_restore_is_gone(store: Store) -> None:
 
 @promise("Roll back")
 async def a_rollback_undoes_what_its_preview_showed(store: Store) -> None:
-    client, history = store.connect(), History(store)
+    client = store.connect()
+    history = History(store)
     deleted, fixed, leased = (store.key(name) for name in ("deleted", "fixed", "leased"))
     await client.put(leased, "old", lease=(lease := await client.grant(LONG_TTL_S, leased)))
     for key in (deleted, fixed):
@@ -139,7 +145,8 @@ async def a_rollback_undoes_what_its_preview_showed(store: Store) -> None:
 
 @promise("Erase a leaked secret")
 async def a_purged_version_is_gone_at_every_node(store: Store) -> None:
-    client, key = store.connect(), store.key("k")
+    client = store.connect()
+    key = store.key("k")
     await client.put(key, "leaked")
     leaked = await moment_of(store, key)
     await store.after_a_move()

@@ -127,7 +127,8 @@ async def _restart(store: Store) -> None:
 
 async def _restore(store: Store) -> None:
     """All groups lose their disks, and come back at the same addresses."""
-    earlier, backup = store.earlier, store.directory / "backup.snap"
+    earlier = store.earlier
+    backup = store.directory / "backup.snap"
     if store.configuration.is_secured:
         earlier.deleted_user = await store.add_user("deleted", may("read", TAG))
     await store.command("backup", backup)

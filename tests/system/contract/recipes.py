@@ -147,7 +147,8 @@ async def a_worker_needs_only_http(store: Store) -> None:
     assert (first["id"], first["value"], first["attempt"]) == ("a", "first", 1)
     await store.after_a_move()
 
-    count, worker = [{"increment": {"key": store.key()}}], {"lease": first["lease"]}
+    count = [{"increment": {"key": store.key()}}]
+    worker = {"lease": first["lease"]}
     acknowledged = await post("ack", receipt=first["receipt"], then=count, next=worker)
 
     # A node that is behind may not know of the next job yet.

@@ -34,7 +34,8 @@ DENIED = "unauthenticated", "permission_denied"
 
 async def can_do_nothing(store: Store, client: FrontEnd, *codes: str) -> None:
     """Each kind of request fails with one of the codes, and has no effect."""
-    key, app = store.key("protected"), store.connect()
+    key = store.key("protected")
+    app = store.connect()
     lease = await app.grant(LONG_TTL_S, key)
     await app.put(key, "secret", lease=lease)
     before = await app.scan(store.key())
@@ -110,7 +111,8 @@ async def a_permission_allows_one_action_on_its_keys(store: Store) -> None:
     user = await store.add_user(
         "narrow", may("read", readable), may("write", writable), may("watch", watchable)
     )
-    client, app = store.connect(user), store.connect()
+    client = store.connect(user)
+    app = store.connect()
     await store.after_a_move()
     revision = await app.put(f"{readable}k", "v")
     assert await client.scan(readable) == {f"{readable}k": Entry("v", revision, version=1)}
@@ -203,7 +205,8 @@ async def a_change_of_users_holds_at_every_node(store: Store) -> None:
 
 @promise("When a change takes effect")
 async def a_watch_ends_with_its_permission(store: Store) -> None:
-    user, app = await store.add_user("watcher", may("watch", TAG)), store.connect()
+    user = await store.add_user("watcher", may("watch", TAG))
+    app = store.connect()
     async with store.shard_at_rest(), store.connect(user).watch(store.key()) as changes:
         await store.move_once()
         await app.put(store.key(), "permitted")
@@ -238,7 +241,8 @@ async def a_restored_store_has_the_users_of_its_backup(store: Store) -> None:
 
 @promise("Audit log")
 async def the_audit_log_names_the_user_and_the_key(store: Store) -> None:
-    user, node = await store.add_user("audited", may("read,write", TAG)), store.entries[0]
+    user = await store.add_user("audited", may("read,write", TAG))
+    node = store.entries[0]
     await store.connect(user, node).put(store.key("audited-key"), "audited-value")
     path = node.settings["audit_log"]
 
@@ -286,7 +290,8 @@ async def only_tls_with_a_certificate_of_the_ca_is_accepted(store: Store) -> Non
 
 @promise("Threat model", when=lambda c: c.api == Api.REST)
 async def a_web_page_cannot_use_the_store(store: Store) -> None:
-    headers, client = {"Origin": "https://example.com"}, store.rest(store.app)
+    headers = {"Origin": "https://example.com"}
+    client = store.rest(store.app)
     with refused("cross_site"):
         await client.request(
             "POST", "/v1/txn", json={"then": [{"put": {"key": store.key(), "value": "v"}}]}, headers=headers

@@ -75,7 +75,9 @@ async def transactions_and_watches_need_a_single_shard(store: Store) -> None:
     when=lambda c: c.topology == Topology.MOVING,
 )
 async def old_revisions_do_not_move(store: Store) -> None:
-    client, rest, query = store.connect(), store.rest(store.app), {"prefix": store.key(), "limit": 1}
+    client = store.connect()
+    rest = store.rest(store.app)
+    query = {"prefix": store.key(), "limit": 1}
     old = await client.transact({store.key("a"): "old", store.key("b"): "old"})
     page = await rest.request("GET", "/v1/kv", query)
     await client.put(store.key("b"), "new")

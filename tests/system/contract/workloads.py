@@ -51,7 +51,8 @@ class Workload(ABC):
             raise error from (self.failures[-1] if self.failures else None)
 
     async def _work(self, number: int, client: FrontEnd) -> None:
-        steps, callers = count(), self._callers
+        steps = count()
+        callers = self._callers
 
         async def is_done() -> bool:
             """``until`` pauses between the steps, which leaves processor time to other tests."""

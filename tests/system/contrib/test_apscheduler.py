@@ -26,7 +26,8 @@ from tests.support.contrib.secured import ROOT_TOKEN, client_with
 from tests.support.waiting import DEADLINE_S, block_until, until
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
-HOUR, DAY = timedelta(hours=1), timedelta(days=1)
+HOUR = timedelta(hours=1)
+DAY = timedelta(days=1)
 TAKEOVER = timedelta(seconds=30)
 
 runs: list[str] = []
@@ -330,7 +331,8 @@ def test_the_hour_that_is_repeated_has_two_runs(pair: tuple[Stepped, Stepped]) -
 
 
 def test_a_job_from_another_process_wakes_a_scheduler(client: Client) -> None:
-    runner, adder = BackgroundScheduler(**options(client)), BackgroundScheduler(**options(client))
+    runner = BackgroundScheduler(**options(client))
+    adder = BackgroundScheduler(**options(client))
     with ExitStack() as stack:
         adder.start(paused=True)
         stack.callback(adder.shutdown)
@@ -342,7 +344,8 @@ def test_a_job_from_another_process_wakes_a_scheduler(client: Client) -> None:
 
 
 async def test_it_wakes_a_scheduler_on_an_event_loop(client: Client) -> None:
-    runner, adder = AsyncIOScheduler(**options(client)), Stepped(**options(client))
+    runner = AsyncIOScheduler(**options(client))
+    adder = Stepped(**options(client))
     runner.start()
     adder.start()
     for count in (1, 2):
@@ -455,7 +458,8 @@ def test_a_job_for_an_executor_of_a_newer_release_is_left_to_others(pair: tuple[
 
 
 def test_repairing_a_skipped_job_wakes_a_scheduler(client: Client, caplog: pytest.LogCaptureFixture) -> None:
-    runner, adder = BackgroundScheduler(**options(client)), Stepped(**options(client))
+    runner = BackgroundScheduler(**options(client))
+    adder = Stepped(**options(client))
     with ExitStack() as stack:
         for each in (adder, runner):
             each.start()

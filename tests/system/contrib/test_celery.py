@@ -19,14 +19,18 @@ from tests.support.contrib.secured import client_with
 PREFIX = "celery-beat/{shop}/"
 # The cluster's time is far from this host's, which must not matter.
 START = datetime(2020, 1, 1, tzinfo=UTC)
-SECOND, HOUR, DAY = timedelta(seconds=1), timedelta(hours=1), timedelta(days=1)
+SECOND = timedelta(seconds=1)
+HOUR = timedelta(hours=1)
+DAY = timedelta(days=1)
 
 
 class Beats:
     """Starts beats, sets the cluster's time, and records the ids of the tasks that they send."""
 
     def __init__(self, client: Client) -> None:
-        self.client, self.now, self.is_broker_down = client, START, False
+        self.client = client
+        self.now = START
+        self.is_broker_down = False
         self.sent: list[str] = []
 
     def start(self, schedule: object = DAY, name: str = "report", **settings: Any) -> Any:
@@ -68,7 +72,8 @@ def fail(*_: object, **__: object) -> None:
 
 
 def test_each_run_is_sent_once_by_the_clusters_time(beats: Beats) -> None:
-    one, other = beats.start(), beats.start()
+    one = beats.start()
+    other = beats.start()
     assert beats.tick(DAY - SECOND, one, other) == [1, 1]
     assert not beats.sent
     beats.tick(DAY, one, other)
@@ -87,7 +92,8 @@ def test_restarts_do_not_silence_a_daily_task(beats: Beats) -> None:
 def test_only_one_of_two_simultaneous_beats_sends(
     beats: Beats, monkeypatch: pytest.MonkeyPatch, is_takeover: bool
 ) -> None:
-    one, other = beats.start(), beats.start()
+    one = beats.start()
+    other = beats.start()
     if is_takeover:
         beats.is_broker_down = True
         beats.tick(DAY, one)
@@ -142,7 +148,8 @@ def test_run_is_sent_if_restore_time_is_earlier_or_unknown(
 
 
 def test_a_failed_send_is_taken_over(beats: Beats) -> None:
-    one, other = beats.start(), beats.start()
+    one = beats.start()
+    other = beats.start()
     beats.is_broker_down = True
     beats.tick(DAY, one)
     beats.is_broker_down = False
@@ -185,7 +192,8 @@ def test_the_unsent_runs_of_an_older_release_become_one(beats: Beats) -> None:
 def test_a_monitor_that_wraps_celerys_scheduler_sees_each_run(
     beats: Beats, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    seen, apply_entry = [], Scheduler.apply_entry
+    seen = []
+    apply_entry = Scheduler.apply_entry
 
     def monitored(scheduler: Any, entry: Any, **options: object) -> None:
         seen.append((entry.name, entry.options["task_id"]))

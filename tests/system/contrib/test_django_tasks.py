@@ -214,7 +214,8 @@ def test_a_worker_exits_when_all_its_threads_hang(tmp_path: Path, raftkv_endpoin
 def test_after_the_grace_a_worker_gives_its_task_back(
     task: Any, tmp_path: Path, raftkv_endpoints: str
 ) -> None:
-    result, options = task.enqueue(), PATIENT | {"ENDPOINTS": raftkv_endpoints}
+    result = task.enqueue()
+    options = PATIENT | {"ENDPOINTS": raftkv_endpoints}
     with managing(tmp_path, "raftkv_worker --concurrency 2 --grace 100ms", RAFTKV=options) as (worker,):
         block_until(lambda: client.get("hanging"))
         worker.process.terminate()
@@ -436,7 +437,8 @@ def test_a_receiver_finds_the_result_and_holds_the_next_task_until_the_time_limi
 
 
 def test_a_running_task_has_its_attempts_and_the_time_of_the_last() -> None:
-    result, queue = tasks.echo.enqueue(), client.queue(QUEUE, ttl="1h")
+    result = tasks.echo.enqueue()
+    queue = client.queue(QUEUE, ttl="1h")
     queue.get().retry(0)
     with queue.get() as job:
         assert (refreshed(result).status, result.attempts, len(result.errors)) == ("RUNNING", 2, 1)
@@ -605,7 +607,8 @@ def test_workers_empty_the_queue_of_a_full_store() -> None:
 def test_the_documented_permissions_suffice_in_a_sharded_store(tmp_path: Path) -> None:
     with running(tmp_path, "--nodes", "1", "--groups", "2", "--secure") as local:
         exported = dict(re.findall(r"(RAFTKV_\w+)=(\S+)", local.introduction()))
-        endpoints, ca = exported["RAFTKV_ENDPOINTS"], str(tmp_path / exported["RAFTKV_CA"])
+        endpoints = exported["RAFTKV_ENDPOINTS"]
+        ca = str(tmp_path / exported["RAFTKV_CA"])
         with using(endpoints, CA=ca, TOKEN=tmp_path / exported["RAFTKV_TOKEN_FILE"]):
             for name, prefixes in (("app", ["django-tasks/"]), ("lacking", [])):
                 permissions = [

@@ -47,7 +47,8 @@ def press(page: Page, name: str) -> None:
 
 @pytest.mark.parametrize("path", ["ui", "ui/"])
 def test_the_page_works_under_a_prefix(page: Page, tmp_path: Path, path: str) -> None:
-    prefix, outside = "http://localhost:8999/tools/kv/", []
+    prefix = "http://localhost:8999/tools/kv/"
+    outside = []
 
     def forward(route: Route) -> None:
         if (url := route.request.url).startswith(prefix):
@@ -131,7 +132,8 @@ def test_nodes_that_the_browser_cannot_reach(page: Page, cluster: LocalCluster) 
 
 def test_other_programs_get_no_credentials(page: Page, cluster: LocalCluster) -> None:
     """Through a tunnel, the address that a node advertises may belong to something else."""
-    other, received = cluster.node("n3").url, []
+    other = cluster.node("n3").url
+    received = []
 
     def respond(route: Route) -> None:
         received.append(route.request.headers)
@@ -306,7 +308,8 @@ def test_the_long_numbers_of_a_restored_cluster_are_whole(page: Page, single: Lo
     place = ["--data-dir", str(node.data_dir), "--id", node.name, "--cluster", node.cluster]
     subprocess.run([*PROGRAM, "restore", backup, *place], check=True)
     single.start()
-    server, lease = Server(node.port), 2**63 - 25
+    server = Server(node.port)
+    lease = 2**63 - 25
     server.call("lease/grant", TTL=3600, ID=str(lease))
     holder = {"value": "worker-17.eu-central-1.compute.internal, process 31337", "lease": lease}
     token = server.call("/v1/locks/nightly-report-of-all-customers", limit=3, **holder)["fencing_token"]

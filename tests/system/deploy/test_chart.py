@@ -25,7 +25,8 @@ pytestmark = pytest.mark.skipif(
 )
 
 CHART = ROOT / "deploy/chart"
-OLDEST, NEWEST = "1.28", "1.37"
+OLDEST = "1.28"
+NEWEST = "1.37"
 EVERYTHING = (
     "members=5,zones=true,tls.issuer.name=ca,tls.hosts={kv.example.com},monitoring.enabled=true,s3Secret=s3,"
     "backup.url=s3://b/new,restore.from=s3://b/old,restore.at=2026-12-27T09:00:00Z,serviceAccountName=s3,"
@@ -84,7 +85,8 @@ def test_wrong_values_are_rejected(values: str, message: str) -> None:
 
 
 def test_only_members_are_selected_as_members() -> None:
-    found, labels = rendered(EVERYTHING), pod(EVERYTHING)["metadata"]["labels"]
+    found = rendered(EVERYTHING)
+    labels = pod(EVERYTHING)["metadata"]["labels"]
     peers = found[f"Service {found['StatefulSet kv']['spec']['serviceName']}"]
     assert (peers["spec"]["clusterIP"], peers["spec"]["publishNotReadyAddresses"]) == ("None", True)
     assert found["Service kv"]["spec"]["selector"] == peers["spec"]["selector"] == labels
@@ -173,9 +175,11 @@ def test_the_certificate_has_all_names() -> None:
 
 
 def test_the_alerts_use_the_jobs_that_are_scraped() -> None:
-    found, jobs = rendered(EVERYTHING), set()
+    found = rendered(EVERYTHING)
+    jobs = set()
     for monitor, service in (("kv", "kv-peers"), ("kv-backup", "kv-backup")):
-        spec, target = found[f"ServiceMonitor {monitor}"]["spec"], found[f"Service {service}"]
+        spec = found[f"ServiceMonitor {monitor}"]["spec"]
+        target = found[f"Service {service}"]
         assert spec["selector"]["matchLabels"] == target["metadata"]["labels"]
         assert spec["endpoints"][0]["port"] in [port["name"] for port in target["spec"]["ports"]]
         jobs.add(spec["endpoints"][0]["relabelings"][0]["replacement"])

@@ -57,7 +57,8 @@ def serve_as_written(node: Node, directory: Path, given: list[str]) -> None:
 
 @pytest.mark.deep
 async def test_backup_and_restore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    save, make = commands("backups.md", "Back up"), commands("backups.md", "Restore", "On your own machines")
+    save = commands("backups.md", "Back up")
+    make = commands("backups.md", "Restore", "On your own machines")
     serve = [command for command in make if command.startswith("raftkv serve")]
     assert [len(save), len(make), len(serve)] == [2, 6, 3], "a command was added or removed: look here"
     (tmp_path / "old").mkdir()

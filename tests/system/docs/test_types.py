@@ -85,7 +85,8 @@ follow_imports = silent
 
 def modules_of(page: Path) -> Iterator[tuple[str, str]]:
     """The names and texts of the page's modules."""
-    text, name = page.read_text(encoding="utf-8"), re.sub(r"\W", "_", f"{page.parent.name}_{page.stem}")
+    text = page.read_text(encoding="utf-8")
+    name = re.sub(r"\W", "_", f"{page.parent.name}_{page.stem}")
     joined = ""
     for block in re.finditer(r"```py(?:thon)?\n(.*?)```", text, re.DOTALL):
         before = text.count("\n", 0, block.start(1))

@@ -20,8 +20,13 @@ USERS = {
     "both": ("READWRITE", b"k"),
     "other": ("READWRITE", b"x"),
 }
-READ, WRITE, ANYONE = "reader both", "writer both", " ".join(USERS)
-KEY, NAME, LEASE, LEADER = {"key": b"k"}, {"name": b"k"}, {"ID": 1}, {"leader": {"key": b"k"}}
+READ = "reader both"
+WRITE = "writer both"
+ANYONE = " ".join(USERS)
+KEY = {"key": b"k"}
+NAME = {"name": b"k"}
+LEASE = {"ID": 1}
+LEADER = {"leader": {"key": b"k"}}
 # All other methods are for administrators, except Authenticate. Lease 1 has the key k.
 ROWS: list[tuple[str, dict[str, Any], str]] = [
     ("Range", KEY, READ),

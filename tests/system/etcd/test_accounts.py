@@ -81,7 +81,8 @@ def test_concurrent_changes_are_all_kept(
     node: RestNode, rpc: Grpc, key_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rpc("RoleAdd", name="app")
-    accounts, propose = node.service.database.accounts, node.service.propose
+    accounts = node.service.database.accounts
+    propose = node.service.propose
 
     async def later(*arguments: Any) -> Any:
         await asyncio.sleep(0)  # the others read the role meanwhile

@@ -28,7 +28,8 @@ def exercise(server: Server) -> list[object]:
 
 @pytest.mark.deep
 def test_responses_checksums_and_snapshots_equal_those_of_etcd(tmp_path: Path) -> None:
-    from_etcd, from_raftkv = tmp_path / "etcd.db", tmp_path / "raftkv.db"
+    from_etcd = tmp_path / "etcd.db"
+    from_raftkv = tmp_path / "raftkv.db"
     with etcd(tmp_path / "old") as old, raftkv(tmp_path / "new") as new:
         exercise(old)
         old.call("kv/compaction", revision=revision_of(old) - 1, physical=True)

@@ -20,7 +20,9 @@ from tests.support.server.embedded import requiring
 from tests.support.waiting import DEADLINE_S
 
 Call = tuple[str, dict[str, Any]]
-KEY, LEASE, ALL = {"key": b"k"}, {"ID": 1}, {"key": b"\0", "range_end": b"\0"}
+KEY = {"key": b"k"}
+LEASE = {"ID": 1}
+ALL = {"key": b"\0", "range_end": b"\0"}
 USERS = {"reader": "READ", "writer": "WRITE"}
 SET_UP: list[Call] = [
     ("Authenticate", {"name": "root"}),

@@ -93,10 +93,8 @@ def test_only_streams_that_ask_for_a_leader_end_without_one(node: RestNode, rpc:
 def test_a_stopping_node_ends_streams_and_leaves_queues(node: RestNode, gateway: Server, rpc: Grpc) -> None:
     rpc("Lock", name=b"job")
     without_lease = rpc.stream("Lock", {"name": b"job"})
-    waiter, events = (
-        rpc.stream("Lock", {"name": b"job", "lease": rpc("LeaseGrant").ID}),
-        rpc.stream("Watch", {"create_request": {"key": b"k"}}),
-    )
+    waiter = rpc.stream("Lock", {"name": b"job", "lease": rpc("LeaseGrant").ID})
+    events = rpc.stream("Watch", {"create_request": {"key": b"k"}})
     next(events)
     node.wait(lambda: len(node.store) == 3)
     with gateway.open("watch", WATCH) as response:
@@ -111,10 +109,8 @@ def test_a_stopping_node_ends_streams_and_leaves_queues(node: RestNode, gateway:
 def test_a_failing_node_ends_calls_so_that_clients_use_another(node: RestNode, rpc: Grpc) -> None:
     """It closes without notice, as when its disk fails."""
     rpc("Lock", name=b"job")
-    waiter, events = (
-        rpc.stream("Lock", {"name": b"job"}),
-        rpc.stream("Watch", {"create_request": {"key": b"k"}}),
-    )
+    waiter = rpc.stream("Lock", {"name": b"job"})
+    events = rpc.stream("Watch", {"create_request": {"key": b"k"}})
     next(events)
     node.wait(lambda: len(node.store) == 2)
     node.close()
@@ -144,7 +140,8 @@ def test_waiting_for_a_lock(node: RestNode, rpc: Grpc) -> None:
 def test_progress_never_overtakes_events(node: RestNode, rpc: Grpc) -> None:
     fill(node, 5_000)
     request = {"create_request": ALL | {"start_revision": 1, "progress_notify": True}}
-    stream, revisions = rpc.stream("Watch", request, {"progress_request": {}}), []
+    stream = rpc.stream("Watch", request, {"progress_request": {}})
+    revisions = []
     while (message := next(stream)).watch_id != -1:
         assert len(message.events) <= 1_000
         revisions += [each.kv.mod_revision for each in message.events]
@@ -188,7 +185,8 @@ def test_the_quota_raises_an_alarm(node: RestNode, rpc: Grpc) -> None:
 
 
 def test_sharded_stores_are_rejected(node: RestNode, gateway: Server, rpc: Grpc) -> None:
-    begin, lease = encode_step("home", steps.BeginSharding, "g1", []), rpc("LeaseGrant").ID
+    begin = encode_step("home", steps.BeginSharding, "g1", [])
+    lease = rpc("LeaseGrant").ID
     with pytest.raises(RaftkvError, match="have leases here"):
         node.run(node.service.propose(begin))
     rpc("LeaseRevoke", ID=lease)
@@ -223,7 +221,8 @@ def test_a_late_cancellation_releases_no_lock(node: RestNode, rpc: Grpc) -> None
 def test_a_header_is_not_ahead_of_a_short_message(node: RestNode, rpc: Grpc) -> None:
     fill(node, 100, bytes(40_000))
     stream = rpc.stream("Watch", {"create_request": ALL | {"start_revision": 1}})
-    _, message = next(stream), next(stream)
+    _ = next(stream)
+    message = next(stream)
     assert message.header.revision == message.events[-1].kv.mod_revision < node.store.revision
 
 

@@ -33,7 +33,10 @@ def test_the_version_and_the_fields_of_3_6(node: RestNode, gateway: Server, rpc:
 
 # -- health checks -----------------------------------------------------------------------------------------
 
-SERVING, NOT_SERVING, SERVICE_UNKNOWN, OTHER_SERVICE = b"\x08\x01", b"\x08\x02", b"\x08\x03", b"\x0a\x01x"
+SERVING = b"\x08\x01"
+NOT_SERVING = b"\x08\x02"
+SERVICE_UNKNOWN = b"\x08\x03"
+OTHER_SERVICE = b"\x0a\x01x"
 
 
 def health(rpc: Grpc, name: str, request: bytes = b"") -> Any:
@@ -75,7 +78,8 @@ def test_health_watches_are_limited_and_end_with_the_node(node: RestNode, rpc: G
 
 
 def test_compressed_calls_and_streams(node: RestNode, rpc: Grpc) -> None:
-    key, value = b"k" * 60, bytes(1 << 20)
+    key = b"k" * 60
+    value = bytes(1 << 20)
     with grpc.insecure_channel(f"127.0.0.1:{node.port}", compression=grpc.Compression.Gzip) as rpc.channel:
         events = rpc.stream("Watch", {"create_request": {"key": key}})
         assert next(events).created

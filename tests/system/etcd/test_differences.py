@@ -38,7 +38,8 @@ def test_what_needs_the_history_in_memory(tmp_path: Path) -> None:
 
 
 def test_a_revision_changes_a_key_once(rpc: Grpc) -> None:
-    put, delete = {"request_put": {"key": b"k"}}, {"request_delete_range": {"key": b"k"}}
+    put = {"request_put": {"key": b"k"}}
+    delete = {"request_delete_range": {"key": b"k"}}
     nested = [{"request_txn": {"success": [each]}} for each in (put, delete)]
     for operations in ([{"request_delete_range": ALL}, put], nested):
         with fails("INVALID_ARGUMENT", "duplicate key"):

@@ -32,7 +32,8 @@ class Sequence(Workload):
 
     def __init__(self, seed: int, both: Both) -> None:
         super().__init__(seed, LEASES)
-        self._both, self._call = both, both.call
+        self._both = both
+        self._call = both.call
         self._compacted = 0
         self._is_secured = False
         self._granted: dict[tuple[str, bytes], Fields] = {}
@@ -106,7 +107,8 @@ class Sequence(Workload):
         size_bytes = self.random.choice(
             [70_000, 1 << 20, MAX_REQUEST_BYTES - 100, MAX_REQUEST_BYTES, 2 << 20]
         )
-        key, value = self.random.choice(KEYS), self.random.randbytes(size_bytes)
+        key = self.random.choice(KEYS)
+        value = self.random.randbytes(size_bytes)
         put = {"key": key, "value": value, "prev_kv": True}
         self._call("Put", put)
         self._call("Txn", {"compare": [{"key": key, "target": "VALUE", "value": value}]})
@@ -170,7 +172,8 @@ class Sequence(Workload):
     # -- locks and elections -------------------------------------------------------------------------------
 
     def elect(self) -> None:
-        name, lease = {"name": b"job"}, {"lease": self.random.choice(LEASES)}
+        name = {"name": b"job"}
+        lease = {"lease": self.random.choice(LEASES)}
         value = {"value": bytes(self.random.choice([0, 10, 20_000, MAX_REQUEST_BYTES - 200]))}
         if won := self._call("Campaign", name | lease | value):
             self._call("Proclaim", {"leader": won["leader"], "value": self._value()})
@@ -197,7 +200,8 @@ class Sequence(Workload):
         return {"key": key, **self._some(0.6, range_end=end)}
 
     def manage_accounts(self) -> None:
-        user, role = self.random.choice((*USERS, "guest")), self.random.choice(ROLES)
+        user = self.random.choice((*USERS, "guest"))
+        role = self.random.choice(ROLES)
         keys = self._keys()
         keys = self._granted.setdefault((role, keys["key"]), keys)  # etcd sorts them only by their first key
         permission = keys | {"permType": self.random.randrange(3)}

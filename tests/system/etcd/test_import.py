@@ -63,7 +63,8 @@ def switch_over(process: subprocess.Popen[str]) -> None:
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.deep
 def test_snapshot_there_and_back(tmp_path: Path, version: str) -> None:
-    file, back = tmp_path / "etcd.db", tmp_path / "raftkv.db"
+    file = tmp_path / "etcd.db"
+    back = tmp_path / "raftkv.db"
     budget = "--work-budget=64000"  # for the transactions of ``fill``
     with etcd(tmp_path / "old", version) as old, raftkv(tmp_path / "new", budget) as new:
         fill(old, 1)
@@ -166,7 +167,8 @@ def test_users_keep_their_passwords_and_permissions(tmp_path: Path) -> None:
 def test_from_an_etcd_with_certificate_users(tmp_path: Path) -> None:
     """Its JSON gateway would reject their certificates."""
     (ca, cert, key), (plain, secure, peer) = node_files(), reserve_ports(3)
-    old, url = Server(plain), f"https://127.0.0.1:{secure}"
+    old = Server(plain)
+    url = f"https://127.0.0.1:{secure}"
     options = (
         f"--listen-client-urls={old.url},{url} --advertise-client-urls={url} --bcrypt-cost=4 "
         f"--listen-peer-urls=http://127.0.0.1:{peer} --client-cert-auth --unsafe-no-fsync"

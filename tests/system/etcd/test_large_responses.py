@@ -71,7 +71,8 @@ def test_a_range_that_is_larger_than_the_byte_budget(
         (each.key, each.value) for each in expected
     ]
 
-    chunks, merged = [each.range_response for each in rpc.stream("RangeStream", ALL | query)], type(found)()
+    chunks = [each.range_response for each in rpc.stream("RangeStream", ALL | query)]
+    merged = type(found)()
     for chunk in chunks:
         assert not any((merged.HasField("header"), merged.more, merged.count)), "only the last one has them"
         assert chunk.ByteSize() < MIB
@@ -107,7 +108,8 @@ def test_a_client_that_reads_a_part_is_no_longer_stalled(
     """Each check may find as many unread bytes as the one before, but they are other ones."""
     monkeypatch.setattr(connection_limits, "_CHECK_INTERVAL_S", 3600)
     fill(node, [bytes(150_000)] * 200)
-    clients, rpc = node._server.connections, Grpc(node.port)
+    clients = node._server.connections
+    rpc = Grpc(node.port)
 
     async def is_stalled() -> bool:
         clients._check_for_stalls()
@@ -181,7 +183,8 @@ async def test_a_revision_with_large_previous_values_is_one_message(
         if transport == "websocket":
             async with session.ws_connect(f"{gateway.url}/v3/watch") as socket:
                 await socket.send_bytes(request)
-                _, message = await socket.receive_json(), await socket.receive_json()
+                _ = await socket.receive_json()
+                message = await socket.receive_json()
         else:
             async with session.post(f"{gateway.url}/v3/watch", data=request) as response:
                 chunks = [b""]

@@ -31,7 +31,8 @@ async def test_keys_and_values_arrive_unchanged(site: Site) -> None:
 async def test_the_tag_of_a_compressed_response_works_in_conditions(site: Site, accept: str) -> None:
     await site.start_nginx(compresses=True)
     await site.client.put("key", "value " * 100)
-    session, url = site.cluster.session, f"{site.url}/raftkv/v1/kv/key"
+    session = site.cluster.session
+    url = f"{site.url}/raftkv/v1/kv/key"
 
     async def status(method: str, condition: str) -> int:
         async with session.request(method, url, headers={"Accept": accept, condition: tag}) as response:
@@ -64,7 +65,10 @@ async def test_nginx_keeps_its_connection_after_an_ordinary_request(site: Site) 
 
 async def test_watches_and_waits_go_on_while_nodes_are_killed(site: Site) -> None:
     await site.start_nginx()
-    url, counted, seen, has_ended = f"{site.url}/raftkv", [], [], False
+    url = f"{site.url}/raftkv"
+    counted = []
+    seen = []
+    has_ended = False
 
     async def count() -> None:
         while not has_ended:
@@ -81,7 +85,8 @@ async def test_watches_and_waits_go_on_while_nodes_are_killed(site: Site) -> Non
     with Client(url, learn=False, timeout=DEADLINE_S) as blocking, blocking.view("count") as view:
         async with AsyncClient(url, learn=False, timeout=DEADLINE_S) as client, asyncio.TaskGroup() as group:
             start = view.revision
-            following, counting = group.create_task(follow()), group.create_task(count())
+            following = group.create_task(follow())
+            counting = group.create_task(count())
             waiter = blocking.lock("door", ttl="1h", wait="1h")
             async with client.lock("door", ttl="1h") as holder:
                 first_token = holder.fencing_token

@@ -196,7 +196,8 @@ def test_an_export_is_imported(store: Path) -> None:
     with running(LocalCluster(1)) as client:
         command = [*PROGRAM, "import", "keys", store / "export.jsonl", "--endpoints", client.endpoints[0]]
         subprocess.run(command, check=True)
-        found, keys = describe_keys(client), expected(store)["keys"]
+        found = describe_keys(client)
+        keys = expected(store)["keys"]
     assert {"config/text", "count"} <= found.keys()
     for key, (value, _, content_type) in found.items():
         assert (value, content_type) == (keys[key][0], keys[key][2])

@@ -71,8 +71,10 @@ async def replace(node: Node, directory: Path, chain: list[Minimal], cas: list[M
 async def test_connections_end_with_their_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reason: str
 ) -> None:
-    short, long = (-DAY_S, DAY_S), (-DAY_S, 90 * DAY_S)
-    ca, users_ca = Minimal("ca"), Minimal("users ca", None, short if reason == "its CA expires" else long)
+    short = (-DAY_S, DAY_S)
+    long = (-DAY_S, 90 * DAY_S)
+    ca = Minimal("ca")
+    users_ca = Minimal("users ca", None, short if reason == "its CA expires" else long)
     own = Minimal("node", ca)
     user = install(tmp_path / "u", [Minimal("u", users_ca, short if reason == "it expires" else long)], [ca])
     (config,) = with_tls(tmp_path, install(tmp_path / "node", [own], [ca, users_ca]), keep_alive_s=3600)
@@ -123,12 +125,12 @@ async def test_a_session_is_not_resumed_with_an_expired_certificate(
 
 @pytest.mark.deep
 async def test_a_cluster_gets_a_new_ca_and_drops_the_node_that_does_not(tmp_path: Path) -> None:
-    old_ca, new_ca = Minimal("old ca"), Minimal("new ca")
-    old, new = Minimal("node", old_ca), Minimal("node", new_ca)
-    shared, lost = (
-        install(tmp_path / "shared", [old], [old_ca]),
-        install(tmp_path / "lost", [old], [old_ca, new_ca]),
-    )
+    old_ca = Minimal("old ca")
+    new_ca = Minimal("new ca")
+    old = Minimal("node", old_ca)
+    new = Minimal("node", new_ca)
+    shared = install(tmp_path / "shared", [old], [old_ca])
+    lost = install(tmp_path / "lost", [old], [old_ca, new_ca])
     *members, last = with_tls(tmp_path, shared, 3)
     last = dataclasses.replace(last, tls_cert=lost.certificate, tls_key=lost.key, tls_ca=lost.ca)
     async with asyncio.timeout(DEADLINE_S), AsyncExitStack() as stack:
@@ -152,8 +154,10 @@ async def test_a_client_changes_its_certificate_once_the_node_accepts_it(
 ) -> None:
     """Although its connection is never idle for long."""
     monkeypatch.setattr("raftkv.client.http.session._CERT_FALLBACK_S", 0)
-    ca, new_ca = Minimal("ca"), Minimal("new ca")
-    own, user = Minimal("node", ca), install(tmp_path / "u", [Minimal("old", ca)], [ca])
+    ca = Minimal("ca")
+    new_ca = Minimal("new ca")
+    own = Minimal("node", ca)
+    user = install(tmp_path / "u", [Minimal("old", ca)], [ca])
     (config,) = with_tls(tmp_path, install(tmp_path / "node", [own], [ca]))
     tls = {"ca": user.ca, "cert": user.certificate, "key": user.key}
     async with (

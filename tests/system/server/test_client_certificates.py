@@ -159,7 +159,8 @@ def test_it_needs_tls(tmp_path: Path) -> None:
 
 async def test_a_certificate_names_the_user(tmp_path: Path) -> None:
     (token_file := tmp_path / "root.token").write_text("0123456789abcdef" * 2)
-    files, alice = node_files(), user_files("alice")
+    files = node_files()
+    alice = user_files("alice")
     tls = {"tls_cert": files.certificate, "tls_key": files.key, "tls_ca": files.ca}
     (config,) = configs(tmp_path, 1, root_token_file=token_file, **tls)
     own = {"ca": files.ca, "cert": alice.certificate, "key": alice.key, "learn": False, "timeout": DEADLINE_S}

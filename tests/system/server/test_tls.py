@@ -20,7 +20,8 @@ from tests.support.server.embedded import configs
 from tests.support.waiting import DEADLINE_S, until
 
 CLIENTS = 2
-LOADED, REJECTED = "Loaded the new certificates", "Rejected a connection: TLS failed"
+LOADED = "Loaded the new certificates"
+REJECTED = "Rejected a connection: TLS failed"
 
 
 @pytest.mark.deep

@@ -13,7 +13,8 @@ from tests.support.waiting import DEADLINE_S, until
 
 
 async def test_calls_are_made_in_order_even_if_their_caller_is_cancelled() -> None:
-    made, goes_on = list[str](), threading.Event()
+    made = list[str]()
+    goes_on = threading.Event()
     with closing(OsIoThread("test")) as worker:
         worker.submit(lambda: goes_on.wait(DEADLINE_S))
         cancelled = asyncio.create_task(worker.run(lambda: made.append("cancelled")))

@@ -74,7 +74,8 @@ def test_a_taken_port_is_an_error() -> None:
 
 async def test_without_file_descriptors_it_listens_on(monkeypatch: pytest.MonkeyPatch) -> None:
     """``accept`` fails, is tried again after a moment (not in a loop), and then serves who waited."""
-    accept, failed = socket.socket.accept, []
+    accept = socket.socket.accept
+    failed = []
 
     def failing(self: socket.socket) -> Any:
         if len(failed) < 3:
@@ -109,7 +110,8 @@ async def test_closing_waits_for_handshakes(monkeypatch: pytest.MonkeyPatch) -> 
     acceptor = TcpAcceptor(protocol, tls=lambda: current.client_port)
     await acceptor.open(HOST, 0)
     reader, writer = await asyncio.open_connection(HOST, acceptor.port)
-    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    incoming = ssl.MemoryBIO()
+    outgoing = ssl.MemoryBIO()
     client = current.outgoing.wrap_bio(incoming, outgoing, server_hostname=HOST)
     closing = None
     while not made:

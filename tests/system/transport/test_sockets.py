@@ -35,7 +35,8 @@ from tests.support.transport.nodes import (
 )
 from tests.support.waiting import DEADLINE_S, until
 
-N1, N2 = NodeId("n1"), NodeId("n2")
+N1 = NodeId("n1")
+N2 = NodeId("n2")
 
 
 @asynccontextmanager
@@ -120,7 +121,8 @@ async def test_close_leaves_nothing_behind() -> None:
 
 async def test_a_peer_is_looked_for_where_its_name_leads_now(monkeypatch: pytest.MonkeyPatch) -> None:
     """A restarted container has another address under the same name."""
-    one, two = Node("n1", {}), listening("n2")
+    one = Node("n1", {})
+    two = listening("n2")
     leads_to = ["127.0.0.2"]  # nobody listens there
     asked = []
 
@@ -144,7 +146,9 @@ def test_a_backlog_of_frames_does_not_block_uvloop() -> None:
     one = frame(encode_envelopes([envelope("n2", "n1", message=Propose((bytes(1_000),)))]))
 
     async def most_in_one_pass() -> int:
-        node, most, count = Node("n1", {"n2": NOWHERE}), 0, 20_000
+        node = Node("n1", {"n2": NOWHERE})
+        most = 0
+        count = 20_000
         async with running(node), raw_link(node) as socket, asyncio.timeout(DEADLINE_S):
             await greeted(socket)
             write(socket, one * count)

@@ -34,10 +34,8 @@ def nodes(*hosts: str) -> tuple[Node, Node]:
     first = second = None
     if hosts:
         issued = ca().issue_node_cert(list(hosts))
-        first, second = (
-            certificates(),
-            CertificateReloader(TlsFiles(issued.certificate, issued.key, issued.ca), ""),
-        )
+        first = certificates()
+        second = CertificateReloader(TlsFiles(issued.certificate, issued.key, issued.ca), "")
     return Node("n1", {}, certificates=first), Node("n2", {"n1": NOWHERE}, certificates=second)
 
 

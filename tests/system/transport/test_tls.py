@@ -53,10 +53,8 @@ def unchecked(issued: CertificatePaths, monkeypatch: pytest.MonkeyPatch) -> Cert
 
 
 async def test_messages_arrive_in_order() -> None:
-    one, two = (
-        Node("n1", {"n2": NOWHERE}, certificates=certificates()),
-        Node("n2", {"n1": NOWHERE}, certificates=certificates()),
-    )
+    one = Node("n1", {"n2": NOWHERE}, certificates=certificates())
+    two = Node("n2", {"n1": NOWHERE}, certificates=certificates())
     async with running(one, two):
         await until(lambda: one.connected() and two.connected() and one.bulk_up and two.bulk_up)
         one.network.send([envelope("n1", "n2", number) for number in range(3000)])

@@ -58,7 +58,8 @@ def test_a_browser_shows_text(client: Connection) -> None:
     client.request("PUT", "/v1/kv/text", body="żółw".encode())
     client.request("PUT", "/v1/kv/bytes", body=b"\xff")
     client.request("PUT", "/v1/kv/zeros", body=b"\0")
-    browser, octets = [("Accept", RAW["Firefox"])], "application/octet-stream"
+    browser = [("Accept", RAW["Firefox"])]
+    octets = "application/octet-stream"
     for _ in range(2):
         reply = client.request("GET", "/v1/kv/text", browser)
         assert (reply.headers["content-type"], reply.body) == ("text/plain; charset=utf-8", "żółw".encode())
@@ -122,7 +123,8 @@ def test_no_proxy_keeps_an_error(client: Connection, target: str) -> None:
         assert reply.headers["cache-control"] == "no-cache"
 
 
-JSON, MSGPACK = "application/json", "application/msgpack"
+JSON = "application/json"
+MSGPACK = "application/msgpack"
 
 
 @pytest.mark.parametrize(

@@ -92,7 +92,8 @@ def test_each_kind_of_request_counts_once(
     node: RestNode, method: str, path: str, body: Any, prefixes: dict[str, int]
 ) -> None:
     assert send(node, method, path, body, [*ROOT, ("X-Forwarded-For", "10.0.0.7")]).status in (200, 201, 404)
-    found, requests = report(node), max(prefixes.values())
+    found = report(node)
+    requests = max(prefixes.values())
     assert found["prefixes"] == prefixes
     assert (found["users"], found["clients"]) == ({"root": requests}, {"10.0.0.7": requests})
     assert [each["key"].startswith(next(iter(prefixes))) for each in found["slow"]] == [True] * requests
@@ -177,7 +178,8 @@ def test_a_forwarded_request_counts_where_it_arrived(loop: MemoryLoop, token: st
 
 async def test_a_flood_stays_visible_in_noise_and_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(request_stats, "perf_counter", asyncio.get_running_loop().time)
-    kept, looked_at = RequestStats("n1", NodeMetrics(), ()), 0
+    kept = RequestStats("n1", NodeMetrics(), ())
+    looked_at = 0
     for number in range(120_000):
         # The flood begins late, and has a regular pattern.
         if number >= 40_000 and number % 4 == 0:

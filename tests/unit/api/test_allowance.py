@@ -38,7 +38,8 @@ async def test_smaller_requests_do_not_overtake_and_one_that_leaves_makes_way() 
 async def test_a_request_that_has_memory_never_waits_and_a_huge_one_runs_alone() -> None:
     budget = RequestMemoryBudget(8 * MIB)
     pool = budget.client_pool
-    first, huge = RequestMemoryTracker(budget), RequestMemoryTracker(budget)
+    first = RequestMemoryTracker(budget)
+    huge = RequestMemoryTracker(budget)
     first.reserve(MIB)
     waiting = asyncio.create_task(huge.wait_and_reserve(9 * MIB))
     await settle()

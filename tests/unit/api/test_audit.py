@@ -53,7 +53,8 @@ def test_a_record_says_how_long_its_request_took(
 
 def test_it_says_who_did_what(node: RestNode, records: Callable[[], list[dict[str, Any]]]) -> None:
     accounts = create_accounts(node)
-    writer, admin = accounts.headers["writer"], accounts.headers["admin"]
+    writer = accounts.headers["writer"]
+    admin = accounts.headers["admin"]
     body = json.dumps(
         {"ops": [{"put": {"key": "k", "value": VALUE.decode()}}, {"get": {"key": "a"}}]}
     ).encode()

@@ -48,7 +48,8 @@ def post(client: Connection, path: str, document: dict[str, Any], key: str | Non
 
 ALL = {"key": "jobs/", "end": "jobs0", "target": "version", "op": ">", "value": 0}
 ONE = {"key": "a", "target": "exists"}
-PUT, RANGE = {"put": {"key": "a", "value": "b"}}, {"get": {"prefix": "a", "limit": 1}}
+PUT = {"put": {"key": "a", "value": "b"}}
+RANGE = {"get": {"prefix": "a", "limit": 1}}
 
 
 def test_what_costs_too_much(full: RestNode, client: Connection) -> None:
@@ -142,7 +143,8 @@ def test_a_batch_that_fails_in_the_middle_says_how_far_it_came(
 ) -> None:
     """Its first part was applied, so "not applied" would be wrong."""
     assert post(client, "/v1/batch", {"ops": [{"delete": {"key": "a"}}]}).status == 200
-    propose, calls = node.service.propose, []
+    propose = node.service.propose
+    calls = []
 
     def fail_second(command: bytes, deadline: float) -> Any:
         calls.append(command)
@@ -171,7 +173,8 @@ def test_a_range_is_deleted_in_pages(full: RestNode, client: Connection) -> None
 def test_results_that_are_too_large_to_keep(node: RestNode, client: Connection) -> None:
     """The command is done once all the same, and who asks again is told so."""
     client.request("PUT", "/v1/kv/big", body=b"v" * 100_000)
-    count, read = {"increment": {"key": "n"}}, {"get": {"key": "big"}}
+    count = {"increment": {"key": "n"}}
+    read = {"get": {"key": "big"}}
     for path, document in (("/v1/txn", {"then": [count, read]}), ("/v1/batch", {"ops": [count, read]})):
         first = post(client, path, document, key=path)
         again = post(client, path, document, key=path)
@@ -194,7 +197,8 @@ def test_all_parts_of_a_batch_together_return_no_more_than_one_request(
     client: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftkv.database.large_requests.MAX_READ_BYTES", 6_000)
-    put, get = {"put": {"key": "k", "value": "0123456789"}}, {"get": {"key": "k"}}
+    put = {"put": {"key": "k", "value": "0123456789"}}
+    get = {"get": {"key": "k"}}
     results = post(client, "/v1/batch", {"ops": [put, *[get] * 900, put]}).json["results"]
     assert [next(iter(each)) for each in results] == ["put", *["get"] * 600, *["error"] * 300, "put"]
     assert results[-2]["error"]["code"] == "too_large"

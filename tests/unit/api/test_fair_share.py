@@ -26,7 +26,8 @@ TTL = {"ttl": "1h"}
 
 class Secured:
     def __init__(self, node: RestNode, stack: ExitStack) -> None:
-        self.node, self._stack = node, stack
+        self.node = node
+        self._stack = stack
         self.headers = create_accounts(node).headers | {"root": bearer(ROOT_TOKEN)}
 
     def begin(self, user: str, method: str, path: str, body: Any = None, key: str = "") -> Connection:
@@ -108,7 +109,8 @@ def test_the_same_key_of_another_user_names_another_place(start: Start) -> None:
 @pytest.mark.parametrize("path", ["/v1/watch?key=k", "/v1/kv/k?wait=1m"])
 def test_watches(start: Start, path: str) -> None:
     secured = start(max_watches=4)
-    hub, shares = secured.node.service.hub, secured.node.service.database.watch_quota
+    hub = secured.node.service.hub
+    shares = secured.node.service.database.watch_quota
     clients = [secured.begin("watcher", "GET", path) for _ in range(2)]
     secured.node.wait(lambda: len(hub) == 2)
     assert secured.ask("watcher", "GET", "/v1/kv/k?wait=1ms").json["code"] == "user_limit"

@@ -80,7 +80,8 @@ def test_a_rollback_names_the_prefix_that_it_lacks_and_restores_the_rest(store: 
 def test_a_key_whose_prefix_gives_way_during_a_rollback_is_reported(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    keys, archive = ["queues/{k}/1", "queues/{k}/2"], store.nodes[0].service.archive
+    keys = ["queues/{k}/1", "queues/{k}/2"]
+    archive = store.nodes[0].service.archive
     good = store.set("config", "good")
     for key in keys:
         store.set(key, "bad")
@@ -150,12 +151,14 @@ def test_a_user_learns_no_name_of_a_foreign_key(
 @pytest.mark.parametrize("seed", spread(range(6), 6))
 def test_answers_are_right_or_missing(store: Store, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(range_gaps, "_MAX_LEASED_GAPS", 1 + seed % 2)
-    rng, keys = Random(seed), ["a", "b", "c", "queues/{k}/1", "{k}/a", "{k}/b"]
+    rng = Random(seed)
+    keys = ["a", "b", "c", "queues/{k}/1", "{k}/a", "{k}/b"]
     states: dict[str, State] = {}
     times: dict[str, list[str]] = {key: [] for key in keys}
     state: State = {}
     for number in range(30):
-        key, is_leased = rng.choice(keys), rng.random() < 0.5
+        key = rng.choice(keys)
+        is_leased = rng.random() < 0.5
         value = None if key in state and rng.random() < 0.5 else str(number)
         time = store.set(key, value, ttl="1h" if value and is_leased else None)
         state = {each: kept for each, kept in state.items() if each != key}

@@ -79,7 +79,8 @@ def test_pages_of_other_sites_are_rejected(
 
 
 def test_pages_must_declare_json_for_etcds_api_too(node: RestNode) -> None:
-    page, body = OWN["the node's own page"], b'{"key": "YQ=="}'
+    page = OWN["the node's own page"]
+    body = b'{"key": "YQ=="}'
     plain = ask(node, "POST", "/v3/kv/put", [*page, ("Content-Type", "text/plain")], body)
     assert (plain.status, node.service.commands) == (400, [])
     assert "Content-Type must be" in plain.json["message"]
@@ -268,7 +269,8 @@ def test_all_headers_may_be_read() -> None:
 )
 def test_pages_say_the_type_of_documents(node: RestNode, method: str, target: str, body: bytes) -> None:
     """Programs needn't; curl says that it is a form."""
-    form, text = "application/x-www-form-urlencoded", "text/plain;charset=UTF-8"
+    form = "application/x-www-form-urlencoded"
+    text = "text/plain;charset=UTF-8"
     for sender in OWN.values():
         for sent in (None, form, text, "Application/JSON; charset=utf-8"):
             headers = sender + ([] if sent is None else [("Content-Type", sent)])

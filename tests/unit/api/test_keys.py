@@ -206,7 +206,8 @@ def test_format_raw_overrides_accept(client: Connection) -> None:
 
 
 def test_what_is_not_text_is_base64(client: Connection) -> None:
-    key, value = b"\xff\x00", b"\xfe"
+    key = b"\xff\x00"
+    value = b"\xfe"
     put = client.request("PUT", f"/v1/kv/{quote(key)}", body=value)
     assert put.json["key_base64"] == b64encode(key).decode()
     assert "key" not in put.json

@@ -24,7 +24,8 @@ def propose(node: RestNode, command: bytes) -> None:
 
 
 def test_a_life(node: RestNode, client: Connection) -> None:
-    node.service.time_ms, node.service.leads = 5_000, True
+    node.service.time_ms = 5_000
+    node.service.leads = True
     reply = client.request("POST", "/v1/leases", body=b'{"ttl": "30s"}')
     assert (reply.status, reply.json) == (201, {"lease": 1, "ttl_ms": 30_000, "revision": 0})
     propose(node, encode_put(b"b\xff", b"", lease=1))
@@ -83,7 +84,8 @@ def test_no_id_leaves_later_leases_without_one_that_can_be_said(client: Connecti
 
 def test_pages(client: Connection) -> None:
     leases = [grant(client, b'{"ttl": "1h", "id": %d}' % number) for number in (9, 2, 5, 100)]
-    found, after = [], 0
+    found = []
+    after = 0
     while after is not None:
         page = client.request("GET", f"/v1/leases?limit=3&after={after}").json
         found += [each["lease"] for each in page["leases"]]

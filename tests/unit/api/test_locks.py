@@ -43,7 +43,8 @@ def waiting(node: RestNode, queue: LockId, path: str, body: bytes = TTL) -> Iter
 
 @BOTH
 def test_a_life(node: RestNode, client: Connection, path: str, kind: bytes, holder: str) -> None:
-    queue, name = LockId(kind, b"a/b"), "a%2Fb"
+    queue = LockId(kind, b"a/b")
+    name = "a%2Fb"
     nobody = client.request("GET", f"{path}/{name}")
     assert (nobody.status, nobody.json) == (200, {"name": "a/b", holder: None, "waiters": 0, "revision": 0})
     first = acquire(client, f"{path}/{name}", b'{"ttl": "10s", "value": "me"}')
@@ -142,7 +143,8 @@ def once(client: Connection, method: str, path: str, token: str, body: bytes = b
 @PATHS
 def test_a_repeated_release_is_done_once(client: Connection, path: str) -> None:
     lease = client.request("POST", "/v1/leases", body=TTL).json["lease"]
-    body, released = b'{"lease": %d}' % lease, f"{path}/l?lease={lease}"
+    body = b'{"lease": %d}' % lease
+    released = f"{path}/l?lease={lease}"
     nothing = once(client, "DELETE", released, "early")
     assert nothing == (200, {"deleted": 0, "revision": 0})
     acquire(client, f"{path}/l", body)
@@ -265,7 +267,8 @@ def test_a_look_is_as_fresh_as_any_read(node: RestNode, client: Connection, path
 def test_a_kept_place_outlasts_its_requests(
     node: RestNode, client: Connection, path: str, kind: bytes, holder: str
 ) -> None:
-    first, queue = acquire(client, f"{path}/job"), LockId(kind, b"job")
+    first = acquire(client, f"{path}/job")
+    queue = LockId(kind, b"job")
     body = json.dumps({"lease": client.request("POST", "/v1/leases", body=TTL).json["lease"]}).encode()
     keeping = f"{path}/job?wait=1ms&keep_place=true"
     assert client.request("POST", keeping, body=body).json["code"] == "lock_held"

@@ -19,8 +19,11 @@ def test_a_node_that_has_started_alone_answers_in_time(
 ) -> None:
     """Otherwise its client gives up before it learns the reason."""
     node = RestNode(loop, root_token=root_token)
-    reader, accounts = create_accounts(node).headers["reader"], node.service.database.accounts
-    node.service.staleness, accounts._is_initial_catch_up_done, accounts.allows_anonymous = None, False, False
+    reader = create_accounts(node).headers["reader"]
+    accounts = node.service.database.accounts
+    node.service.staleness = None
+    accounts._is_initial_catch_up_done = False
+    accounts.allows_anonymous = False
     allowed_s = []
 
     async def barrier(deadline: float, *, by_lease: bool = False) -> None:

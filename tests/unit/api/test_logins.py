@@ -107,7 +107,9 @@ def test_a_watch_ends_with_the_permission(secured: RestNode, accounts: Accounts)
 def test_a_wait_for_a_lock_ends_with_the_permission(
     secured: RestNode, client: Connection, accounts: Accounts
 ) -> None:
-    writer, body, queue = accounts.headers["writer"], b'{"ttl": "10s", "value": "me"}', LockId(LOCK, b"k")
+    writer = accounts.headers["writer"]
+    body = b'{"ttl": "10s", "value": "me"}'
+    queue = LockId(LOCK, b"k")
     assert client.request("POST", "/v1/locks/k", accounts.headers["everywhere"], body).status == 200
     refused = client.request("POST", "/v1/locks/k", writer, body)
     assert (refused.status, refused.json["holder"]) == (409, None), "only readers may see it"
@@ -237,14 +239,16 @@ def test_a_node_that_was_away_learns_of_tokens_first(
 ) -> None:
     """... that were deleted or created meanwhile."""
     path = "/v1/status" if method == "GET" else "/v1/kv/k"  # which waits for no quorum itself
-    user, created = accounts.headers["everywhere"], list[str]()
+    user = accounts.headers["everywhere"]
+    created = list[str]()
 
     def status(headers: Headers = ()) -> int:
         return client.request(method, path, headers, None if method == "GET" else b"v").status
 
     for _ in range(2):  # the second time, the login is remembered
         assert status(user) == 200
-    barrier, secured.service.staleness = secured.service.read_barrier, staleness
+    barrier = secured.service.read_barrier
+    secured.service.staleness = staleness
     monkeypatch.setattr(
         stored(secured), "_is_initial_catch_up_done", staleness is not None
     )  # it was restarted, or cut off

@@ -67,7 +67,8 @@ def test_a_page_run_is_of_one_revision(client: Connection) -> None:
         first = client.request("GET", f"/v1/kv?limit=1{query}")
         put(client, "b", "d")
         client.request("DELETE", "/v1/kv/c")
-        revision, cursor = first.json["revision"], first.json["cursor"]
+        revision = first.json["revision"]
+        cursor = first.json["cursor"]
         second = client.request("GET", f"/v1/kv?limit=9{query}&cursor={cursor}&count=true")
         assert keys_of(first) + keys_of(second) == expected
         assert second.json["revision"] == revision

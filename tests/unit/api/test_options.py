@@ -21,7 +21,8 @@ def test_a_load_balancer_asks_whether_a_node_is_ready(
         with Connection(node) as balancer:
             balancer.send(plain)
             assert balancer.reply().status == status
-    node.service.barrier_error, node.service.stopping = None, True
+    node.service.barrier_error = None
+    node.service.stopping = True
     assert client.request("OPTIONS", target).status == 503
 
 

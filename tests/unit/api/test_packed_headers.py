@@ -22,7 +22,8 @@ def own_headers(reply: Reply) -> dict[str, str]:
 )
 def test_a_read_says_the_same_in_one_header_and_is_not_stored(client: Connection, target: str) -> None:
     client.request("PUT", "/v1/kv/a?ttl=1m", body=b"1")
-    plain, packed = client.request("GET", target), client.request("GET", target, PACKED)
+    plain = client.request("GET", target)
+    packed = client.request("GET", target, PACKED)
     assert (packed.status, packed.body) == (plain.status, plain.body)
     assert set(packed.headers) == STANDARD | {"cache-control", "raftkv-packed"}
     assert packed.headers["cache-control"] == "no-store"

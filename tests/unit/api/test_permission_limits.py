@@ -47,7 +47,8 @@ def test_no_change_gives_a_user_too_many_permissions(node: RestNode) -> None:
 
 
 def test_roles_that_grow_at_the_same_time(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    accounts, execute = node.service.database.accounts, node.service.database.execute
+    accounts = node.service.database.accounts
+    execute = node.service.database.execute
     roles = [f"role{number}" for number in range(5)]
     for name in roles:
         node.run(accounts.put_role(name, [], deadline=inf))

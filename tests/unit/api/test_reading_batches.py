@@ -63,7 +63,8 @@ def test_it_needs_the_permission_for_all_keys(loop: MemoryLoop) -> None:
 
 def test_each_group_confirms_its_own_reads(loop: MemoryLoop) -> None:
     with closing(Groups(loop)) as groups:
-        home, other = groups.home, groups.other
+        home = groups.home
+        other = groups.other
         for key in (KEY, "a"):
             groups.ask(home, "PUT", f"/v1/kv/{key}", key.encode())
         groups.move("g2")

@@ -253,7 +253,8 @@ def test_each_piece_has_a_pass_of_the_event_loop_of_its_own(
     loop: MemoryLoop, node: RestNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(node, 3_000)
-    passes, at = 0, []
+    passes = 0
+    at = []
     goes_on = True
 
     def count() -> None:

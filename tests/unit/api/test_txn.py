@@ -88,7 +88,8 @@ def test_a_transaction_is_one_revision_and_tells_of_every_operation(client: Conn
 def test_compares(client: Connection, compare: dict[str, Any], holds: bool) -> None:
     for key, value in (("k", b""), ("k", b"v"), ("z", b"")):
         client.request("PUT", f"/v1/kv/{key}", body=value)
-    then, otherwise = [{"put": {"key": "r", "value": "then"}}], [{"put": {"key": "r", "value": "else"}}]
+    then = [{"put": {"key": "r", "value": "then"}}]
+    otherwise = [{"put": {"key": "r", "value": "else"}}]
     answer = txn(client, **{"if": [compare], "then": then, "else": otherwise})
     assert answer["succeeded"] is holds
     assert client.request("GET", "/v1/kv/r").body == (b"then" if holds else b"else")
@@ -217,7 +218,8 @@ def test_what_is_as_deep_as_can_be_is_done(node: RestNode, client: Connection, p
     document: dict[str, Any] = {"then": [{"put": {"key": "deep", "value": "x"}}]}
     for _ in range(7):
         document = {"then": [{"txn": document}]}
-    whole, deeper = document, {"then": [{"txn": document}]}
+    whole = document
+    deeper = {"then": [{"txn": document}]}
     if path == "/v1/batch":
         whole, deeper = ({"ops": [{"txn": each}]} for each in (whole, deeper))
     assert post(client, path, whole).status == 200
@@ -265,7 +267,8 @@ def test_an_end_that_no_key_is_before_is_a_mistake(client: Connection) -> None:
 
 def test_limits(loop: MemoryLoop) -> None:
     node = RestNode(loop, replace(LIMITS, max_txn_operations=50, max_read_items=200, max_batch_operations=70))
-    compare, get = {"key": "k", "value": ""}, {"get": {"key": "k"}}
+    compare = {"key": "k", "value": ""}
+    get = {"get": {"key": "k"}}
     try:
         with Connection(node) as client:
             for path, document, status in (

@@ -71,7 +71,8 @@ def test_a_request_counts_once(node: RestNode, accounts: Accounts) -> None:
 
 def test_connections_count_while_they_last(node: RestNode, accounts: Accounts) -> None:
     limit(node, "reader", connections=2)
-    reader, watcher = accounts.headers["reader"], accounts.headers["watcher"]
+    reader = accounts.headers["reader"]
+    watcher = accounts.headers["watcher"]
     with Connection(node) as first, Connection(node) as third:
         with Connection(node) as second:
             for _ in range(3):

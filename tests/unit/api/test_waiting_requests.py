@@ -117,7 +117,8 @@ def test_reading_stays_paused_while_pipelined_requests_wait(
 def test_pipelined_requests_with_bodies_let_no_more_through(
     node: RestNode, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch, first: bytes, is_busy: bool
 ) -> None:
-    propose, received = node.service.propose, []
+    propose = node.service.propose
+    received = []
     data_received = ServerConnection.data_received
 
     async def slow(command: bytes, deadline: float) -> Any:

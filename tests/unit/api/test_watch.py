@@ -205,7 +205,8 @@ def test_what_is_compacted_is_gone(
 
 def test_compacted_under_way(node: RestNode, client: Connection, loop: MemoryLoop, watch: Watch) -> None:
     """Who comes too late for what is next is told, and sent away; who needs nothing goes on."""
-    late, idle = watch("?key=a"), watch("?key=b")
+    late = watch("?key=a")
+    idle = watch("?key=b")
     late.event(), idle.event()
 
     async def forget() -> None:
@@ -246,7 +247,8 @@ def test_on_a_stale_node_it_ends(
     node: RestNode, loop: MemoryLoop, watch: Watch, leader: NodeId | None, reason: str
 ) -> None:
     """A node that is cut off or paused has nothing to tell; who takes what is stale stays."""
-    stream, stale = watch("?key=a"), watch("?key=a&consistency=stale")
+    stream = watch("?key=a")
+    stale = watch("?key=a&consistency=stale")
     stream.event(), stale.event()
     node.service.staleness = 10_001.0
     node.service.leader = leader

@@ -72,10 +72,12 @@ async def test_a_moment_that_a_thinned_member_pins_is_right_on_the_others(
 ) -> None:
     node.run(Put(b"quiet", b"1"), *(Put(b"busy", b"%d" % number) for number in range(2, 9)))
     node.run(Put(b"quiet", b"2"))
-    thinned, moment = member(), PointInTime(START_MS + 4000)
+    thinned = member()
+    moment = PointInTime(START_MS + 4000)
     await thinned.archive.flush()
     thinned.file.evict_hot_key_changes([(b"busy", 5)], NEVER)
-    less, whole = await page_at(thinned, moment), await page_at(node, moment)
+    less = await page_at(thinned, moment)
+    whole = await page_at(node, moment)
     assert (values_in(less), less.revisions) == ({b"busy": None, b"quiet": b"1"}, [0])
     assert (values_in(whole), whole.revisions) == ({b"busy": b"4", b"quiet": b"1"}, [4])
     assert attach_history_positions([less]) == attach_history_positions([whole])
@@ -88,7 +90,8 @@ async def test_a_member_that_starts_during_a_setback_dates_changes_as_the_others
     node.run(Put(b"k", b"1"))
     node.wall_ms -= 60_000
     node.run(*[Put(b"k", b"2")] * 5)
-    late, known = member(is_new=True), len(node.log)
+    late = member(is_new=True)
+    known = len(node.log)
     node.run(*[Put(b"k", b"3")] * 10)
     for time_ms, data in node.log[known:]:
         late.machine.apply(time_ms, data)

@@ -65,7 +65,8 @@ def random_command(rng: random.Random) -> Command:
 
 
 async def pages(view: RangeView, limit: int, **options: Any) -> list[Any]:
-    found, bound = [await view.count()], None
+    found = [await view.count()]
+    bound = None
     while True:
         page = await view.read_page(limit, resume_key=bound, **options)
         found.append((page.items, page.folders))
@@ -78,11 +79,13 @@ async def pages(view: RangeView, limit: int, **options: Any) -> list[Any]:
 async def test_it_answers_as_memory_does(node: Archived, seed: int) -> None:
     rng = random.Random(seed)
     node.run(*(random_command(rng) for _ in range(60)))
-    last, cases = node.store.revision, []
+    last = node.store.revision
+    cases = []
     for _ in range(20):
         keys = rng.choice(((b"\x01", None), (b"a/", b"a0"), (b"a/3", b"c/2"), (b"b", b"b\0")))
         options = {"reverse": rng.random() < 0.5, "delimiter": rng.choice((b"", b"/"))}
-        revision, limit = rng.randrange(1, last), rng.choice((1, 2, 5, 100))
+        revision = rng.randrange(1, last)
+        limit = rng.choice((1, 2, 5, 100))
         expected = (
             await pages(node.view(revision, *keys), limit, **options),
             await node.watched(revision, *keys),
@@ -194,7 +197,8 @@ async def test_a_restart_records_nothing_twice_and_loses_nothing(node: Archived)
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     await node.archive.close()
     node.run(Put(b"k", b"3"), Delete(b"k"))  # only the log has these
-    expected, again = await node.watched(0), Archived(node.file.path)
+    expected = await node.watched(0)
+    again = Archived(node.file.path)
     for time_ms, data in node.log:
         again.machine.apply(time_ms, data)
     again.seq = node.seq
@@ -208,7 +212,8 @@ async def test_a_restart_records_nothing_twice_and_loses_nothing(node: Archived)
 async def test_a_member_fetches_what_it_has_missed(
     node: Archived, tmp_path: Path, has_earlier_part: bool
 ) -> None:
-    rng, path = random.Random(1), tmp_path / "other" / "archive"
+    rng = random.Random(1)
+    path = tmp_path / "other" / "archive"
     path.parent.mkdir()
     node.run(Put(b"secret", b"hunter2"), Delete(b"secret"), *(random_command(rng) for _ in range(20)))
     if has_earlier_part:
@@ -346,7 +351,8 @@ async def test_a_read_asks_again_before_it_says_that_history_is_gone(
     """As after a start, when the first attempt found no member connected."""
     monkeypatch.setattr(backfill, "_RETRY_DELAY_S", 1e6)
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
-    late, is_up = Archived(tmp_path / "late", restored(node.machine)), False
+    late = Archived(tmp_path / "late", restored(node.machine))
+    is_up = False
 
     async def ask(_: NodeId, question: bytes) -> bytes:
         if not is_up:
@@ -448,7 +454,8 @@ def with_large_revision(node: Archived) -> int:
 @pytest.mark.usefixtures("small_steps")
 async def test_a_large_revision_is_fetched_in_pages_from_any_members(node: Archived, tmp_path: Path) -> None:
     with_large_revision(node)
-    donors, sizes = [node], []
+    donors = [node]
+    sizes = []
 
     async def ask(_: NodeId, question: bytes) -> bytes:
         answer = (

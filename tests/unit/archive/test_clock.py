@@ -12,7 +12,9 @@ from raftkv.base.timestamps import format_rfc3339, parse_time_or_age
 from raftkv.consensus.types import NodeId
 from raftkv.replica.interfaces import PeerView
 
-NOW, FUTURE, PAST = 1_800_000_000_000, 1_900_000_000_000, 1_000
+NOW = 1_800_000_000_000
+FUTURE = 1_900_000_000_000
+PAST = 1_000
 
 
 def stamp(own_ms: int, *others_ms: int | None, last_ms: int = NOW - 500) -> int:

@@ -56,13 +56,15 @@ class Sample:
         """Restart the node with this file."""
         self.node.file.close()
         self.node.file.path.write_bytes(data)
-        wall_ms, self.node = self.node.wall_ms, Archived(self.node.file.path, self.node.machine)
+        wall_ms = self.node.wall_ms
+        self.node = Archived(self.node.file.path, self.node.machine)
         self.node.wall_ms = wall_ms
         return self.node
 
     async def ask(self, node: Archived) -> list[Any]:
         """Each kind of lookup. None stands for an answer that says that the node doesn't know."""
-        archive, last = node.archive, node.store.revision
+        archive = node.archive
+        last = node.store.revision
         lookups: list[Callable[[], Awaitable[Any]]] = [
             *(partial(archive.read_range_at, b"a", None, at, 1000) for at in (1, last // 2)),
             *(
@@ -110,7 +112,8 @@ def pages_of(data: bytes) -> list[bytes]:
 @pytest.mark.parametrize("flips", [20, pytest.param(1500, marks=pytest.mark.deep)])
 async def test_no_flipped_bit_gives_a_wrong_answer(tmp_path: Path, flips: int) -> None:
     """Each scale has its own bits."""
-    sample, rng = await sample_in(tmp_path), random.Random(SCALE)
+    sample = await sample_in(tmp_path)
+    rng = random.Random(SCALE)
     for bit in rng.sample(range(8 * len(sample.data)), flips):
         # Page 2 tells SQLite how to move pages. Only writes use it.
         assert await sample.is_noticed(flipped(sample.data, bit)) or bit // 8 // PAGE_BYTES == 1, bit
@@ -158,7 +161,9 @@ async def test_a_page_of_zeros_within_a_long_row_hides_nothing(
     node.run(*(Put(key, b"v" * value_bytes) for key in keys))
     node.run(Put(changed, b"new"), Delete(deleted), Put(purged, b"new"), PurgeKeyHistory(purged))
     await node.archive.close()
-    file, pages, end = node.file, pages_of(node.file.path.read_bytes()), purged + b"\0"
+    file = node.file
+    pages = pages_of(node.file.path.read_bytes())
+    end = purged + b"\0"
     lookups: list[Callable[[], Any]] = [
         *(
             partial(file.read_range_at, start, end, 3, 9, reverse=way)

@@ -89,7 +89,8 @@ async def test_short_lived_keys_do_not_push_out_settings(node: Archived, prefix:
 async def test_changes_that_arrive_meanwhile_give_way_too(
     node: Archived, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    good, busiest = mistake(node), node.file.find_hot_keys
+    good = mistake(node)
+    busiest = node.file.find_hot_keys
     node.run(*[Put(b"counter", bytes(5000))] * 50)
 
     def with_a_write() -> dict[bytes, int]:
@@ -172,7 +173,8 @@ async def test_a_setting_among_leased_keys_can_still_be_read(node: Archived) -> 
 
 
 def test_gaps_of_leased_keys_stay_few_and_leave_out_settings() -> None:
-    rng, locks = random.Random(1), [b"config/service-%d/lock" % number for number in range(3)]
+    rng = random.Random(1)
+    locks = [b"config/service-%d/lock" % number for number in range(3)]
     keys = [*locks, *(b"s/%x" % rng.getrandbits(60) for _ in range(2000)), b"\xff" * 200, b"long" * 99]
     gaps: tuple[RangeGap, ...] = ()
     for at in range(0, len(keys), 300):

@@ -313,7 +313,8 @@ async def test_what_was_dropped_is_fetched_again(
     """The first member that is asked has gaps itself."""
     monkeypatch.setattr(file, "_PAGE_BYTES", 7_000)
     write_a_mix(node, random.Random(seed))
-    short, thinned = member(), member()
+    short = member()
+    thinned = member()
     await node.archive.flush()
     await shortage(thinned, 0.6)
     await shortage(short, share)
@@ -390,7 +391,8 @@ async def test_space_that_is_freed_while_the_backfill_gives_up_is_room(
 
 async def test_what_does_not_fit_is_not_fetched_again_and_again(node: Archived, member: Member) -> None:
     write_a_mix(node, random.Random(0))
-    small, questions = member(max_bytes=150_000), []
+    small = member(max_bytes=150_000)
+    questions = []
 
     async def ask(_: NodeId, question: bytes) -> bytes:
         questions.append(question)
@@ -409,7 +411,8 @@ async def test_history_is_lost_until_a_member_has_it_again(
     node: Archived, member: Member, share: float
 ) -> None:
     node.run(*[Put(b"k", bytes(3000))] * 60)
-    one, other = member(), member()
+    one = member()
+    other = member()
     for each in (one, other):
         await shortage(each, share)
     tasks = [fetching(one, other)]
@@ -503,7 +506,8 @@ async def test_history_is_lost_if_all_members_thin_out_a_key_that_was_once_purge
     node: Archived, member: Member, tmp_path: Path
 ) -> None:
     purge_and_overwrite(node)
-    one, other = member(), member()
+    one = member()
+    other = member()
     for each in (one, other):
         await shortage(each, 0.6)
     new = Archived(tmp_path / "new", restored(node.machine))
@@ -550,7 +554,8 @@ async def test_a_member_keeps_the_versions_of_a_purged_key_that_another_has_thin
 ) -> None:
     """Its snapshot ends with the last change before the purge."""
     node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"))
-    new, known = Archived(tmp_path / "new", restored(node.machine)), len(node.log)
+    new = Archived(tmp_path / "new", restored(node.machine))
+    known = len(node.log)
     node.run(PurgeKeyHistory(b"k"), *[Put(b"k", b"%3000d" % number) for number in range(60)])
     for time_ms, data in node.log[known:]:
         new.machine.apply(time_ms, data)
@@ -595,7 +600,8 @@ async def test_the_change_at_the_end_of_a_purged_gap_gets_its_old_value_back(
 ) -> None:
     """The node fetches that change while it is still in the gap, and so empties it."""
     purged = purge_and_overwrite(node)
-    whole, thinned = member(), member()
+    whole = member()
+    thinned = member()
     await shortage(thinned, 0.6)
     ((_, end, _),) = thinned.file._query_key_gaps("revision > ?", 0)
     # In release 0.1.0, a gap stays purged when it gets longer.

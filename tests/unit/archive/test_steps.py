@@ -25,7 +25,8 @@ def archive(tmp_path: Path) -> Iterator[ArchiveFile]:
 
 def write(archive: ArchiveFile, count: int, row_bytes: int = 50) -> None:
     """Add changes of the key ``k``, whose times are their revisions."""
-    after, row = archive.state.current_span.until_revision, bytes(row_bytes)
+    after = archive.state.current_span.until_revision
+    row = bytes(row_bytes)
     notes = [ChangeEvent([(at, b"k", row, row)], at, at, "") for at in range(after + 1, after + count + 1)]
     archive.write(notes, after + count)
 
@@ -92,8 +93,10 @@ def test_a_step_removes_few_rows_and_bytes(
 async def test_a_node_writes_once_a_second_in_its_turn(
     tmp_path: Path, turn: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    loop, node = asyncio.get_running_loop(), Archived(tmp_path / "archive")
-    began_s, written_s = loop.time(), []
+    loop = asyncio.get_running_loop()
+    node = Archived(tmp_path / "archive")
+    began_s = loop.time()
+    written_s = []
     monkeypatch.setattr(node.machine, "wall_clock", lambda: START_MS + int((loop.time() - began_s) * 1000))
     writing = asyncio.create_task(node.archive.run_flush_loop(lambda: turn))
     await asyncio.sleep(0.01)

@@ -33,7 +33,8 @@ class Clock:
     """Sleeping only moves the time, up to ``end``."""
 
     def __init__(self, end: datetime) -> None:
-        self.now, self.end = NOON, end
+        self.now = NOON
+        self.end = end
 
     def sleep(self, duration_s: float) -> None:
         self.now += timedelta(seconds=duration_s)
@@ -90,14 +91,17 @@ def test_only_the_oldest_backups_are_deleted(tmp_path: Path) -> None:
 
 
 def test_two_commands_do_not_delete_the_backups_of_each_other(tmp_path: Path) -> None:
-    first, second = add(tmp_path, snapshot("a")), add(tmp_path, snapshot("a"))
+    first = add(tmp_path, snapshot("a"))
+    second = add(tmp_path, snapshot("a"))
     rotate_backups(tmp_path, first, 1, pytest.fail)
     assert sorted(tmp_path.glob("raftkv-*")) == [first, second]
     rotate_backups(tmp_path, second, 1, pytest.fail)
     assert sorted(tmp_path.glob("raftkv-*")) == [second]
 
 
-A, B, C = snapshot("a"), snapshot("b"), snapshot("c")
+A = snapshot("a")
+B = snapshot("b")
+C = snapshot("c")
 
 
 @pytest.mark.parametrize(

@@ -84,7 +84,8 @@ async def test_parts_of_any_moments_have_all_earlier_writes_or_are_refused() -> 
         table_epoch = store.table.owners[SHARD].epoch
         written.append(written[-1] if written else 0)
         for name, service in store.services.items():
-            machine, shards = service.machine, service.machine.shards
+            machine = service.machine
+            shards = service.machine.shards
             assert shards is not None
             held = shards.local_shards[SHARD]
             if held.stage is ShardStage.SERVING and not (moments[name] and moments[name][-1].held == held):
@@ -102,7 +103,8 @@ async def test_parts_of_any_moments_have_all_earlier_writes_or_are_refused() -> 
     for group in ("g2", "g3", "g2", "g1"):
         await store.admins["g1"].move_shard(SHARD, group, store.deadline)
         await store.settle()
-    accepted, refused = set(), 0
+    accepted = set()
+    refused = 0
     for parts in product(*moments.values()):
         source = find_part_for_shard([part.held for part in parts], parts[0].table_epoch)
         first = min(part.end for part in parts)  # the latest time at which the backup may have begun
@@ -127,7 +129,8 @@ def test_a_key_in_two_parts_counts_once(groups: Groups, tmp_path: Path) -> None:
 
 
 def test_verify_needs_all_groups_and_shards(groups: Groups, tmp_path: Path) -> None:
-    g1, g2 = snapshot_of(groups.home), snapshot_of(groups.other)
+    g1 = snapshot_of(groups.home)
+    g2 = snapshot_of(groups.other)
     groups.move("g1")
     for parts, problem in (
         ({"g1": g1}, "there is no part for group g2"),

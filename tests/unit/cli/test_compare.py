@@ -33,7 +33,8 @@ def recordings(scenario: str) -> dict[str, ProtocolRecording]:
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_what_it_shows(scenario: str, rewrite: bool) -> None:
-    shown, path = run(scenario).stdout, SHOWN / f"{scenario}.txt"
+    shown = run(scenario).stdout
+    path = SHOWN / f"{scenario}.txt"
     if rewrite:
         path.write_text(shown, encoding="utf-8")
     assert shown == path.read_text(encoding="utf-8"), "pytest --rewrite shows the difference in git diff"

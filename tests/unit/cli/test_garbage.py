@@ -21,7 +21,8 @@ def test_a_command_that_follows_changes_ends_the_rare_collections() -> None:
 
 
 def test_a_command_that_holds_something_ends_the_rare_collections() -> None:
-    former, handler = gc.get_threshold(), signal.getsignal(signal.SIGTERM)
+    former = gc.get_threshold()
+    handler = signal.getsignal(signal.SIGTERM)
     try:
         increase_gc_threshold()
         rare = gc.get_threshold()

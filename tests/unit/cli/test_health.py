@@ -15,7 +15,8 @@ def health(endpoints: str, *options: str) -> tuple[int, str]:
 
 
 def test_alive_without_a_quorum_but_not_ready(start_node: StartNode) -> None:
-    one, two = start_node(NoQuorum("no leader")), start_node()
+    one = start_node(NoQuorum("no leader"))
+    two = start_node()
     both = f"{one.url},{two.url}"
     assert health(both) == (0, f"{one.url} is running\n")
     assert health(both, "--ready") == (1, f"Error: {one.url} is not ready: no quorum\n")
@@ -25,7 +26,8 @@ def test_alive_without_a_quorum_but_not_ready(start_node: StartNode) -> None:
 
 @pytest.mark.parametrize("fault", [CUT, HANG, page(500, b"")], ids=str)
 def test_sick(start_node: StartNode, fault: Fault) -> None:
-    one, two = start_node(fault), start_node()
+    one = start_node(fault)
+    two = start_node()
     code, output = health(f"{one.url},{two.url}")
     assert (code, two.requests) == (1, [])
     assert output.startswith(f"Error: {one.url} is not running: ")

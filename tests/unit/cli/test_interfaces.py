@@ -256,7 +256,8 @@ def test_a_watch(client: Client) -> None:
 )
 def test_consistency_levels(client: Client, shell: Shell, options: dict[str, Any]) -> None:
     client.put("k", "v")
-    read, level = client.read("k", **options), options.get("consistency", "linearizable")
+    read = client.read("k", **options)
+    level = options.get("consistency", "linearizable")
     assert (read.item.text, read.consistency, read.staleness_s is not None) == ("v", level, level == "stale")
     assert (read.node, read.leader, read.revision) == ("n1", "n2", 1)
     assert len(client.page(prefix="k", **options).items) == 1

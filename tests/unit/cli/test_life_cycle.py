@@ -131,7 +131,8 @@ def test_a_stop_ends_in_time_during_an_outage(node: RestNode, children: FakeChil
         children.signal_raftkv()
         await advance(1_000)
 
-    children.program, children.ignores_sigterm = program, True
+    children.program = program
+    children.ignores_sigterm = True
     supervise(node, name)
     assert time.monotonic() - stopped[0] < 1 + RELEASE_TIMEOUT_S + 0.5
 
@@ -142,7 +143,8 @@ def test_a_service_leaves_the_list_when_its_stop_begins(node: RestNode, children
         await advance(1_000)
         return len(leases_in(node, WEB))
 
-    children.program, children.ignores_sigterm = program, True
+    children.program = program
+    children.ignores_sigterm = True
     assert supervise(node, "service").exit_code == 0
 
 
@@ -170,7 +172,8 @@ def stop_before_the_start(children: FakeChildren, patch: pytest.MonkeyPatch) -> 
         return supervise_command(*arguments, **options)
 
     patch.setattr("raftkv.cli.coordination.child.supervise_command", late_child)
-    children.program, children.ignores_sigterm = lambda: advance(20_000), True
+    children.program = lambda: advance(20_000)
+    children.ignores_sigterm = True
 
 
 @pytest.mark.parametrize("name", COMMANDS)
@@ -280,7 +283,8 @@ def test_a_failed_command_is_not_repeated(node: RestNode, children: FakeChildren
 
 @pytest.mark.parametrize("name", ONCE)
 def test_a_time_limit_kills_a_command(node: RestNode, children: FakeChildren, name: str) -> None:
-    children.program, children.ignores_sigterm = lambda: advance(FOREVER_MS), True
+    children.program = lambda: advance(FOREVER_MS)
+    children.ignores_sigterm = True
     result = supervise(node, name, "--time-limit", "2s", "--grace", "1s")
     assert (result.exit_code, result.output) == (124, "The command has exceeded its time limit of 2 s\n")
     assert [each.signals for each in children] == [[("first", "SIGTERM", 2), ("all", "SIGKILL", 3)]]
@@ -493,5 +497,6 @@ def test_a_stop_during_a_restart_starts_nothing(node: RestNode, children: FakeCh
         children.signal_raftkv()
         return 7
 
-    children.program, children.ignores_sigterm = program, True
+    children.program = program
+    children.ignores_sigterm = True
     assert (supervise(node, "exec").exit_code, len(children)) == (7, 1)

@@ -214,7 +214,8 @@ def test_leases(node: RestNode) -> None:
     assert json.loads(result.output) == {"lease": 7, "ttl_ms": 30_000, "revision": 0}
     node.run(node.service.propose(encode_put(b"a\n", b"", lease=7)))
     assert run(node, "lease", "get", "7").output == "lease 7: at most 30s of 30s left\na\\n\n"
-    node.service.leads, node.service.time_ms = True, 10_000
+    node.service.leads = True
+    node.service.time_ms = 10_000
     assert run(node, "lease", "keepalive", "7").output == "renewed lease 7 for 30s\n"
     assert run(node, "lease", "list").output == ("LEASE  TTL  REMAINING\n1      30s  20s\n7      30s  30s\n")
     listed = json.loads(run(node, "lease", "list", "--output", "json").output)

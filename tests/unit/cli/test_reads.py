@@ -48,14 +48,16 @@ def test_how_fresh_an_answer_must_be_is_passed_on(start_node: StartNode) -> None
     ids=str,
 )
 def test_reads_go_on_after_any_failure(start_node: StartNode, fault: Fault) -> None:
-    one, two = start_node(fault), start_node()
+    one = start_node(fault)
+    two = start_node()
     two.store.put(b"k", b"v", None)
     result = run_at(f"{DEAD_URL},{one.url},{two.url}", "get", "k", "--timeout", "4s")
     assert (result.exit_code, result.stdout) == (0, "v")
 
 
 def test_a_missing_key_is_1_with_one_line_on_stderr(start_node: StartNode) -> None:
-    one, two = start_node(), start_node()
+    one = start_node()
+    two = start_node()
     result = run_at(f"{one.url},{two.url}", "get", "no/such")
     assert (result.exit_code, result.stdout) == (1, "")
     assert result.stderr == "Error: there is no key no/such\n"

@@ -70,7 +70,8 @@ def test_the_type_and_the_name_of_a_field_say_how_it_is_parsed(
 def test_a_duration_follows_the_usual_precedence(served: list[Config], tmp_path: Path) -> None:
     file = tmp_path / "raftkv.toml"
     file.write_text('heartbeat = "10ms"\nquota-bytes = "1GiB"\nmemory_bytes = 2097152\n')
-    arguments, variables = (*CLUSTER, "--config", str(file)), {"RAFTKV_HEARTBEAT": "20ms"}
+    arguments = (*CLUSTER, "--config", str(file))
+    variables = {"RAFTKV_HEARTBEAT": "20ms"}
     run(*arguments)
     run(*arguments, **variables)
     run(*arguments, "--heartbeat", "30ms", **variables)
@@ -79,7 +80,8 @@ def test_a_duration_follows_the_usual_precedence(served: list[Config], tmp_path:
 
 
 def test_a_removed_name_is_rejected(served: list[Config], tmp_path: Path) -> None:
-    line, file = ["serve", "--data-dir", "unused"], tmp_path / "raftkv.toml"
+    line = ["serve", "--data-dir", "unused"]
+    file = tmp_path / "raftkv.toml"
     result = CliRunner().invoke(main, line, env={"RAFTKV_ARCHIVE_MS": "30d", "RAFTKV_LEASE_MS": "0"})
     assert result.exit_code == 78
     assert "RAFTKV_ARCHIVE_MS was removed: rename it to RAFTKV_ARCHIVE_RETENTION." in result.stderr

@@ -135,7 +135,8 @@ def test_changes_are_followed(loop: MemoryLoop, node: RestNode) -> None:
 def test_a_check_is_repeated_and_says_when_its_result_changes(
     command_loop: MemoryLoop, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    errors, probes = [None, None, OSError("refused"), ValueError("again"), None, SystemExit()], []
+    errors = [None, None, OSError("refused"), ValueError("again"), None, SystemExit()]
+    probes = []
 
     def probe(timeout_s: float) -> None:
         probes.append((round(time.monotonic() - began_s), timeout_s))

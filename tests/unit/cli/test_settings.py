@@ -35,7 +35,9 @@ def test_help_names_every_command_and_the_exit_codes() -> None:
 def test_the_command_line_wins_over_the_environment_and_that_over_the_file(
     start_node: StartNode, file: Path
 ) -> None:
-    one, two, three = start_node(), start_node(), start_node()
+    one = start_node()
+    two = start_node()
+    three = start_node()
     file.write_text(f'endpoints = "{three.url}"\n')
     config = ("--config", str(file))
     assert run(*config, "health", "--endpoints", one.url, RAFTKV_ENDPOINTS=two.url).exit_code == 0
@@ -48,7 +50,8 @@ def test_the_command_line_wins_over_the_environment_and_that_over_the_file(
 def test_config_can_stand_in_three_places(start_node: StartNode, file: Path, where: str) -> None:
     node = start_node()
     file.write_text(f'endpoints = ["{DEAD_URL}", "{node.url}"]\n[put]\nif-absent = true\n')
-    put, config = ("put", "k", "v"), ("--config", str(file))
+    put = ("put", "k", "v")
+    config = ("--config", str(file))
     arguments = {"group": (*config, *put), "command": (*put, *config), "environment": put}[where]
     environment = {"RAFTKV_CONFIG": str(file)} if where == "environment" else {}
     assert run(*arguments, **environment).exit_code == 0
@@ -71,7 +74,8 @@ def test_a_command_table_wins_over_the_top_and_its_config_over_the_groups(
     start_node: StartNode, file: Path, tmp_path: Path
 ) -> None:
     other = tmp_path / "other.toml"
-    one, two = start_node(), start_node()
+    one = start_node()
+    two = start_node()
     file.write_text(f'endpoints = "{DEAD_URL}"\n[health]\nendpoints = "{one.url}"\n')
     other.write_text(f'endpoints = "{two.url}"\n')
     assert run("--config", str(file), "health").exit_code == 0

@@ -22,7 +22,8 @@ from tests.support.cli.reports import report
 from tests.support.cli.run_commands import run, run_at
 from tests.support.virtual_time import MemoryLoop
 
-LEADER, FOLLOWER = report("n1", "leader", 3, "n1"), report("n2", "follower", 3, "n1")
+LEADER = report("n1", "leader", 3, "n1")
+FOLLOWER = report("n2", "follower", 3, "n1")
 WAITS = {"role": "bootstrapping", "waiting_for": {"n3": "connection refused"}}
 NO_TLS = "this port expects TLS: use https:// instead of http:// in the endpoints"
 
@@ -102,7 +103,8 @@ def test_damage_is_shown_until_the_files_are_replaced(
 
 
 def test_a_condition_of_the_cluster_is_shown_once_whichever_nodes_are_asked(reporting: Reporting) -> None:
-    leader, follower = LEADER | {"warnings": {"new": "Now"}}, FOLLOWER | {"warnings": {"new": "Earlier"}}
+    leader = LEADER | {"warnings": {"new": "Now"}}
+    follower = FOLLOWER | {"warnings": {"new": "Earlier"}}
     assert run_at(reporting(leader, follower), "status").stderr == "Now\n"
     assert run_at(reporting(follower), "status").stderr == "Earlier\n"
 

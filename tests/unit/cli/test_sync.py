@@ -66,7 +66,8 @@ def numbered(count: int, value: str = "1") -> dict[str, str]:
 
 def before_writing(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object], skipped: int = 0) -> None:
     """Run ``action`` once, just before a transaction that writes is sent, and after ``skipped`` others."""
-    commit, sent = Client.commit, []
+    commit = Client.commit
+    sent = []
 
     def late(client: Client, txn: Txn) -> Any:
         if txn.when:
@@ -242,7 +243,8 @@ def test_too_many_bytes_are_only_written_on_request(shell: Shell) -> None:
 
 @sharded
 def test_several_shards_are_only_written_on_request(shell: Shell) -> None:
-    old, new = OLD | {"{k}": "1"}, NEW | {"{k}": "2"}
+    old = OLD | {"{k}": "1"}
+    new = NEW | {"{k}": "2"}
     assert "different shards" in sync(shell, old, code=1, prefix="c/").stderr
     assert values(shell, "c/") == {}
     sync(shell, old, "--yes --non-atomic", prefix="c/")
@@ -315,7 +317,8 @@ def test_a_message_is_no_environment_variable(shell: Shell) -> None:
 
 @both
 def test_permissions_for_the_prefix_are_enough(shell: Shell) -> None:
-    prefix, root = f"{P}app/", shell.token
+    prefix = f"{P}app/"
+    root = shell.token
     log_in(shell, "reader", f"read:{prefix}*")
     sync(shell, NEW, "--dry-run", prefix=prefix)
     sync(shell, NEW, code=1, prefix=prefix)

@@ -21,7 +21,8 @@ def test_to_a_node_and_to_any(start_node: StartNode) -> None:
 
 
 def test_a_bad_request_is_not_sent_to_other_nodes(start_node: StartNode) -> None:
-    one, two = start_node(BadRequest("this port expects TLS")), start_node()
+    one = start_node(BadRequest("this port expects TLS"))
+    two = start_node()
     result = run_at(f"{one.url},{two.url}", "transfer")
     assert (result.exit_code, result.output, two.requests) == (2, "Error: this port expects TLS\n", [])
 
@@ -42,7 +43,8 @@ def test_no_other_node_can_lead(start_node: StartNode) -> None:
 
 @pytest.mark.parametrize("fault", [TimedOut("n2 did not take over", outcome=Outcome.UNKNOWN), CUT], ids=str)
 def test_tried_and_not_done_in_time(start_node: StartNode, fault: Fault) -> None:
-    one, two = start_node(fault), start_node()
+    one = start_node(fault)
+    two = start_node()
     one.passes_reads = True
     result = run_at(f"{one.url},{two.url}", "transfer", "n2")
     assert result.exit_code == 3

@@ -79,7 +79,8 @@ def entry(index: int, data: bytes, kind: EntryKind = EntryKind.BATCH) -> Entry:
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
     """A log of node n1: a vote, a no-op, a batch of six commands, and one that can't be read."""
-    absent, revision = Condition(ConditionKind.ABSENT), Condition(ConditionKind.REVISION_IN, (7,))
+    absent = Condition(ConditionKind.ABSENT)
+    revision = Condition(ConditionKind.REVISION_IN, (7,))
     commands = [
         encode_put(b"a\nb", b"hello", None, absent),
         encode_delete(b"\xff", revision),

@@ -26,7 +26,8 @@ def signals_of(
     ``inputs`` are what the watchdog reads, by time. Its first wait takes ``pause_s`` too long. If the group
     ``obeys``, it ends on SIGTERM. With ``first_obeys``, only its first process does.
     """
-    now_s, sent = 0.0, []
+    now_s = 0.0
+    sent = []
 
     def wait_for_input(fds: list[int], _: object, __: object, timeout_s: float) -> tuple[list[int], ...]:
         nonlocal now_s, pause_s

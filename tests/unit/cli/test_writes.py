@@ -53,7 +53,8 @@ def start_node(start_node: StartNode) -> StartNode:
 
 
 def test_a_write_is_done_by_the_first_endpoint_that_takes_it(start_node: StartNode) -> None:
-    one, two = start_node(), start_node()
+    one = start_node()
+    two = start_node()
     result = run_at(f"{DEAD_URL},{OTHER_DEAD_URL},{one.url},{two.url}", "put", "a/b", "hello")
     assert (result.exit_code, result.output) == (0, "created a/b (revision 1, version 1)\n")
     assert one.store.get(b"a/b").value == b"hello"
@@ -72,7 +73,8 @@ def test_a_write_is_done_by_the_first_endpoint_that_takes_it(start_node: StartNo
 )
 @each_write
 def test_what_was_not_applied_moves_on(start_node: StartNode, error: Fault, write: tuple[str, ...]) -> None:
-    one, two = start_node(error), start_node()
+    one = start_node(error)
+    two = start_node()
     assert run_at(f"{one.url},{two.url}", *write).exit_code == 0
     assert len(one.requests) == len(two.requests) == 1
 
@@ -88,7 +90,8 @@ AMBIGUOUS = [
 def test_anything_ambiguous_ends_as_unknown_and_is_never_sent_again(
     start_node: StartNode, fault: Fault, write: tuple[str, ...]
 ) -> None:
-    one, two = start_node(fault), start_node()
+    one = start_node(fault)
+    two = start_node()
     result = run_at(f"{one.url},{two.url}", *write)
     assert (result.exit_code, result.stdout) == (3, ""), result.output
     assert "may have happened" in result.stderr
@@ -97,7 +100,9 @@ def test_anything_ambiguous_ends_as_unknown_and_is_never_sent_again(
 
 @pytest.mark.parametrize("fault", [page(200, b"hello"), page(404, b"?"), BAD_GATEWAY, GARBAGE, HANG], ids=str)
 def test_a_write_only_goes_where_a_node_has_answered(start_node: StartNode, fault: Fault) -> None:
-    other, without_leader, node = start_node(fault), start_node(NO_LEADER), start_node()
+    other = start_node(fault)
+    without_leader = start_node(NO_LEADER)
+    node = start_node()
     other.passes_reads = False
     for endpoints in ([other, node], [without_leader, other, node]):
         assert run_at(",".join(each.url for each in endpoints), "put", "k", "v").exit_code == 0
@@ -113,7 +118,8 @@ def test_a_write_that_finds_no_node_was_not_applied(start_node: StartNode) -> No
 
 @pytest.mark.parametrize("error", [TooLarge("at most 1 byte"), NotANumber("it is not a number")], ids=str)
 def test_a_refusal_is_not_taken_elsewhere(start_node: StartNode, error: Fault) -> None:
-    one, two = start_node(error), start_node()
+    one = start_node(error)
+    two = start_node()
     result = run_at(f"{one.url},{two.url}", "put", "k", "v")
     assert (result.exit_code, result.stderr, two.requests) == (1, f"Error: {error}\n", [])
 
@@ -151,7 +157,8 @@ def test_conditions(node: RestNode) -> None:
 
 def test_the_node_is_told_a_shorter_timeout_than_we_wait(start_node: StartNode) -> None:
     """Each node gets half of the time, less what its answer may take."""
-    one, two = start_node(NO_LEADER), start_node()
+    one = start_node(NO_LEADER)
+    two = start_node()
     run_at(f"{one.url},{two.url}", "put", "k", "v", "--timeout", "4s")
     for node in (one, two):
         assert 1_500 <= int(node.requests[0].split("timeout=")[1].removesuffix("ms")) <= 1_600
@@ -162,7 +169,8 @@ def test_the_node_is_told_a_shorter_timeout_than_we_wait(start_node: StartNode) 
 def test_with_an_idempotency_key_it_goes_on(
     start_node: StartNode, fault: Fault, write: tuple[str, ...]
 ) -> None:
-    one, two = start_node(fault), start_node()
+    one = start_node(fault)
+    two = start_node()
     assert run_at(f"{one.url},{two.url}", *write, "--idempotency-key", "t").exit_code == 0
     assert len(one.requests) == len(two.requests) == 1
 

@@ -13,7 +13,8 @@ from tests.support.client.streams import progress, read, sent
 from tests.support.client.stub import LOST, Answer, Stream, Stub, problem
 from tests.support.waiting import until
 
-CONNECTED, DISCONNECTED = ConnectionState.CONNECTED, ConnectionState.DISCONNECTED
+CONNECTED = ConnectionState.CONNECTED
+DISCONNECTED = ConnectionState.DISCONNECTED
 PUT = Answer({"revision": 1, "version": 1, "created": True})
 DOWN = problem(503, "no_quorum")
 

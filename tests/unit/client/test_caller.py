@@ -31,7 +31,8 @@ NOBODY = "http://127.0.0.1:1"  # nobody listens there
 async def test_a_write_whose_answer_is_lost_is_asked_again_under_the_same_key() -> None:
     async with Stub([LOST]) as one, Stub([PUT]) as two, AsyncClient([one.url, two.url]) as client:
         assert (await client.put("k", "v")).revision == 7
-        first, second = one.requests[0], two.requests[0]
+        first = one.requests[0]
+        second = two.requests[0]
         assert first.headers["Idempotency-Key"] == second.headers["Idempotency-Key"] != ""
         assert (first.method, first.path, first.body) == (second.method, second.path, second.body)
 

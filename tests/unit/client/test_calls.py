@@ -83,7 +83,8 @@ async def test_a_view_gives_whole_revisions_and_the_last_of_them(node: RestNode)
 
 async def test_leaders_and_instances_are_followed(node: RestNode) -> None:
     async with AsyncClient(node.url, learn=False) as client:
-        leaders, instances = client.observe("e"), client.follow_instances("web")
+        leaders = client.observe("e")
+        instances = client.follow_instances("web")
         assert await anext(leaders) is None
         assert await anext(instances) == ()
         async with client.campaign("e", "one", ttl=10.0) as leadership:

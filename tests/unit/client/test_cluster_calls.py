@@ -78,10 +78,8 @@ async def test_a_refused_change_is_raised() -> None:
 
 
 async def test_a_node_that_can_serve_is_found() -> None:
-    waits, serves = (
-        Answer({"status": "no quorum", "node": "n1"}, 503),
-        Answer({"status": "ready", "node": "n2"}),
-    )
+    waits = Answer({"status": "no quorum", "node": "n1"}, 503)
+    serves = Answer({"status": "ready", "node": "n2"})
     async with Stub([waits]) as one, Stub([serves]) as two:
         async with AsyncClient([one.url, two.url]) as client:
             assert await client.ready() == "n2"

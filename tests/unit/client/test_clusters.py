@@ -69,7 +69,8 @@ async def test_a_restored_cluster_is_followed_and_the_old_one_never_used_again()
     ):
         await client.put("k", "v")
         await client.put("k", "v")  # its answer is lost
-        lost, again = one.requests[-1], two.requests[0]
+        lost = one.requests[-1]
+        again = two.requests[0]
         assert lost.headers["Idempotency-Key"] == again.headers["Idempotency-Key"], "done once"
         assert again.headers["Raftkv-Cluster"] == "new"
         asked = len(one.requests)
@@ -88,7 +89,8 @@ async def test_a_lock_of_the_former_cluster_is_lost() -> None:
     ):
         lock = client.lock("l", ttl=6)
         await lock.acquire()
-        one.cluster, one.previous = "new", ("old",)
+        one.cluster = "new"
+        one.previous = ("old",)
         await lock.wait_lost()
         with pytest.raises(LockLost, match="restored from a backup or recovered"):
             lock.check()
@@ -149,7 +151,8 @@ async def test_a_watch_of_the_former_cluster_ends() -> None:
         watch = client.watch("k", from_revision=8)
         together = watch.together()
         await anext(together)
-        one.cluster, one.previous = "new", ("old",)
+        one.cluster = "new"
+        one.previous = ("old",)
         async with asyncio.timeout(DEADLINE_S):
             with pytest.raises(RevisionCompacted):
                 await anext(together)

@@ -11,7 +11,8 @@ import pytest
 from raftkv import AsyncClient, BadRequest
 from raftkv.client.http.credentials import Credentials
 
-TOKEN, OTHER = "0123456789abcdef0123", "3210fedcba9876543210"
+TOKEN = "0123456789abcdef0123"
+OTHER = "3210fedcba9876543210"
 
 
 def sent(credentials: Credentials) -> str | None:

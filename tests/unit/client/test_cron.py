@@ -20,7 +20,8 @@ from raftkv.client.recipes.cron import CronExpression
 
 MINUTE = timedelta(minutes=1)
 WINDOW_S = 3 * 3600  # on each side of a change
-HOURS, MINUTES = range(24), range(60)
+HOURS = range(24)
+MINUTES = range(60)
 ZONES = [
     *("Europe/Berlin", "Europe/Dublin", "America/New_York", "America/Santiago", "America/Havana"),
     *("Australia/Lord_Howe", "Pacific/Chatham", "Pacific/Apia", "Africa/Casablanca", "Antarctica/Troll"),
@@ -72,7 +73,8 @@ def is_last_working_day(day: date) -> bool:
 
 def day_forms(before: date, named: date) -> dict[str, Callable[[date], bool]]:
     """The last three fields. Most name the day on which the change ends."""
-    weekday, week = named.isoweekday(), (named.day - 1) // 7
+    weekday = named.isoweekday()
+    week = (named.day - 1) // 7
     weekday_name = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"][weekday - 1]
     month_name = ["JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC"][
         named.month - 1
@@ -111,7 +113,8 @@ def changes(zone: ZoneInfo, years: range) -> Iterator[int]:
 
 def check(zone: ZoneInfo, change: int) -> None:
     # Each minute: its instant, what the clocks show, and the times of day that they reach for the first time.
-    minutes, reached = [], shown_at(zone, change - WINDOW_S) - MINUTE
+    minutes = []
+    reached = shown_at(zone, change - WINDOW_S) - MINUTE
     for instant in range(change - WINDOW_S, change + WINDOW_S, 60):
         shown = shown_at(zone, instant)
         new = [reached + MINUTE * count for count in range(1, (shown - reached) // MINUTE + 1)]
@@ -130,7 +133,8 @@ def check(zone: ZoneInfo, change: int) -> None:
                 for second in times.seconds
             }
         )
-        cron, end = CronExpression(expression, zone.key), change + WINDOW_S
+        cron = CronExpression(expression, zone.key)
+        end = change + WINDOW_S
         for start in {change - WINDOW_S, change - 1000, change - 0.5, change, change + 1000, *due}:
             expected = [*due, end][bisect_right(due, start)]
             assert min(cron.next_due_after(start), end) == expected, (
@@ -164,7 +168,8 @@ def test_the_changes_of_all_zones() -> None:
     kinds = {}
     for zone in map(ZoneInfo, sorted(available_timezones())):
         for change in changes(zone, range(2010, 2036)):
-            before, after = shown_at(zone, change - 60), shown_at(zone, change)
+            before = shown_at(zone, change - 60)
+            after = shown_at(zone, change)
             is_new_month = shown_at(zone, change - WINDOW_S).month != shown_at(zone, change + WINDOW_S).month
             kinds[before.time(), after - before, is_new_month] = zone, change
     assert len(kinds) > 20

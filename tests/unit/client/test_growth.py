@@ -83,7 +83,8 @@ async def partitions(client: AsyncClient) -> AsyncGenerator[None]:
     ],
 )
 async def test_rounds_leave_nothing_behind(client: AsyncClient, program: Rounds) -> None:
-    rounds, sizes = program(client), []
+    rounds = program(client)
+    sizes = []
     for _ in range(2):
         for _ in range(ROUNDS):
             await anext(rounds)

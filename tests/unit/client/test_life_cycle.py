@@ -497,7 +497,8 @@ async def test_a_part_follows_when_all_members_are_replaced(kind: Kind, tmp_path
 @pytest.mark.deep
 @for_parts()
 async def test_nothing_grows(kind: Kind, node: RestNode, client: AsyncClient) -> None:
-    sizes, calls = [], 20
+    sizes = []
+    calls = 20
     async with running(kind, node, takes(0)) as process:
         for _ in range(3):
             for _ in range(calls):

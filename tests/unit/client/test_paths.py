@@ -48,7 +48,8 @@ class Proxy:
 
 @pytest.fixture(autouse=True)
 def proxy(monkeypatch: pytest.MonkeyPatch) -> Proxy:
-    proxy, send = Proxy(), SimHttpTransport.send
+    proxy = Proxy()
+    send = SimHttpTransport.send
 
     async def send_through_proxy(
         self: SimHttpTransport,

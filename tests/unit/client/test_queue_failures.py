@@ -179,7 +179,8 @@ async def test_a_rejected_ack_is_an_ordinary_failure(
 async def test_a_worker_leaves_out_what_an_older_node_rejects(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    read, rejected = routes.Request.parse_body, []
+    read = routes.Request.parse_body
+    rejected = []
 
     async def document(*arguments: object) -> object:
         body = await read(*arguments)

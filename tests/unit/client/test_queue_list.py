@@ -26,7 +26,8 @@ async def test_a_user_sees_only_the_queues_that_it_may_read(account: Account) ->
 
 
 async def test_the_client_lists_all_pages_and_skips_other_keys(account: Account) -> None:
-    client, names = account.admin, sorted(map(str, range(120)))
+    client = account.admin
+    names = sorted(map(str, range(120)))
     for key in ("queues/{1", "queues/{}/paused", "queues/{a{b}/paused", "queues/x"):
         await client.put(key, "")
     for name in names:

@@ -156,7 +156,8 @@ async def test_a_lease_that_asks_with_another_limit_keeps_its_permit(client: Asy
 
 async def test_a_reader_waits_behind_a_writer(client: AsyncClient) -> None:
     """And a plain lock is a writer: kazoo 2.11.0 grants its ``Lock`` beside a ``ReadLock``."""
-    shared, plain = client.read_write_lock(NAME, wait=0), client.lock(NAME)
+    shared = client.read_write_lock(NAME, wait=0)
+    plain = client.lock(NAME)
     async with shared.read(), shared.read():
         writing = asyncio.create_task(plain.acquire())
         await has_waiters(client, NAME, 1)
@@ -213,7 +214,8 @@ async def test_parties_must_agree(client: AsyncClient) -> None:
 
 async def test_idle_workers_get_jobs_in_order(client: AsyncClient) -> None:
     """pottery 3.0.1 raises "empty" if a job arrives during a wait without a timeout."""
-    queue, waiting = client.queue(NAME), []
+    queue = client.queue(NAME)
+    waiting = []
     for _ in range(3):
         waiting.append(asyncio.create_task(queue.get()))
         await asyncio.sleep(0.1)
@@ -239,7 +241,8 @@ async def test_a_worker_that_lost_its_job_gets_an_error_and_then_the_next(client
 
 
 async def test_a_job_is_delayed_retried_and_given_up(client: AsyncClient, clock: SimpleNamespace) -> None:
-    queue, due = client.queue(NAME, max_attempts=2), clock.time() + 0.3
+    queue = client.queue(NAME, max_attempts=2)
+    due = clock.time() + 0.3
     job_id = await queue.put("bad", delay=0.3)
     for attempt in (1, 2):
         with suppress(KeyError):
@@ -273,7 +276,8 @@ async def test_keys_that_are_no_jobs_stop_no_worker(client: AsyncClient) -> None
 async def test_a_wrong_clock_of_a_producer_delays_no_job(
     client: AsyncClient, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    queue, next_year = client.queue(NAME), clock.time() + 365 * 86_400
+    queue = client.queue(NAME)
+    next_year = clock.time() + 365 * 86_400
     with monkeypatch.context() as patch:
         patch.setattr(clock, "time", lambda: next_year)
         await queue.put("early")
@@ -286,7 +290,8 @@ async def test_a_wrong_clock_of_a_producer_delays_no_job(
 async def test_a_job_takes_three_writes(
     node: RestNode, client: AsyncClient, workers: int, are_idle: bool
 ) -> None:
-    queue, jobs = client.queue(NAME, ttl=600), 64
+    queue = client.queue(NAME, ttl=600)
+    jobs = 64
 
     async def work() -> None:
         for _ in range(jobs // workers):
@@ -307,7 +312,8 @@ async def test_a_job_takes_three_writes(
 
 
 async def test_idle_workers_of_the_first_release_that_have_died_cost_no_attempt(client: AsyncClient) -> None:
-    queue, dead = client.queue(NAME, max_attempts=2), []
+    queue = client.queue(NAME, max_attempts=2)
+    dead = []
     for place in "123":
         dead.append((await client.grant(600)).lease)
         claim = {"lease": dead[-1], "prefix": f"queues/{{{NAME}}}/jobs/", "waiter": place}
@@ -377,13 +383,15 @@ async def test_a_limit_is_shared(client: AsyncClient) -> None:
 
 
 async def test_a_rate_changes_within_its_window(client: AsyncClient) -> None:
-    old, new = client.rate_limiter(NAME, 2, "1h"), client.rate_limiter(NAME, 4, "1h")
+    old = client.rate_limiter(NAME, 2, "1h")
+    new = client.rate_limiter(NAME, 4, "1h")
     tried = [await each.try_acquire() for each in (old, new, old, new, old, new, new)]
     assert tried == [True, True, False, True, False, True, False]
 
 
 async def test_a_shorter_window_does_not_wait_for_the_old_one(client: AsyncClient) -> None:
-    old, new = client.rate_limiter(NAME, 1, "1h"), client.rate_limiter(NAME, 1, "1s")
+    old = client.rate_limiter(NAME, 1, "1h")
+    new = client.rate_limiter(NAME, 1, "1s")
     await old.acquire()
     assert await new.acquire(wait=0) < await new.acquire(wait=3)
     assert not await old.try_acquire()
@@ -419,7 +427,8 @@ async def test_a_waiter_gets_a_permit_of_the_next_window_and_no_key_stays(client
 
 
 async def test_newcomers_leave_a_permit_for_each_waiter(client: AsyncClient) -> None:
-    limiter, prefix = client.rate_limiter(NAME, 3, per="1h"), f"rate-limiters/{{{NAME}}}/3600000ms/"
+    limiter = client.rate_limiter(NAME, 3, per="1h")
+    prefix = f"rate-limiters/{{{NAME}}}/3600000ms/"
     for _ in range(3):
         await limiter.acquire()
     async with client.lock(f"{prefix}waiting"):  # as between two waiters, neither of which has its turn

@@ -66,7 +66,8 @@ async def test_the_waiters_of_a_view_learn_that_its_cluster_was_replaced(
 @pytest.mark.parametrize("for_s", [0.5, 10 * TTL_S], ids=["briefly", "long"])
 async def test_a_wait_for_a_lock_goes_on_and_a_holder_loses_it(account: Account, for_s: float) -> None:
     async with account.client() as client:
-        holder, waiter = client.lock("held", ttl=TTL_S), client.lock("wanted", ttl=TTL_S)
+        holder = client.lock("held", ttl=TTL_S)
+        waiter = client.lock("wanted", ttl=TTL_S)
         await holder.acquire()
         async with account.admin.lock("wanted"):
             waiting = asyncio.create_task(waiter.acquire())

@@ -143,8 +143,11 @@ async def test_a_node_gives_up_before_the_client_does_and_so_can_say_that_there_
 
 
 async def test_other_tasks_run_while_a_large_revision_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    loop, convert, size = asyncio.get_running_loop(), watches._parse_event, 2_000
-    in_this_pass, counts = list[object](), list[int]()
+    loop = asyncio.get_running_loop()
+    convert = watches._parse_event
+    size = 2_000
+    in_this_pass = list[object]()
+    counts = list[int]()
 
     def counted(event: Any) -> Any:
         in_this_pass.append(event)

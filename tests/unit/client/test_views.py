@@ -99,10 +99,8 @@ async def test_an_unusable_cache_is_no_cache(tmp_path: Path, content: str | None
 def test_a_failed_write_leaves_the_former_cache(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    cache, items = (
-        ViewCacheFile(tmp_path / "cache", b"\xff"),
-        {"\udcff": Item("\udcff", b"\xff", 1, 2, 3, 4, "a/b")},
-    )
+    cache = ViewCacheFile(tmp_path / "cache", b"\xff")
+    items = {"\udcff": Item("\udcff", b"\xff", 1, 2, 3, 4, "a/b")}
     cache.write(items, 2)
     monkeypatch.setattr(os, "fsync", lambda _: os.close(-1))
     cache.write({}, 3)

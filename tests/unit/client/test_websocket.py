@@ -56,7 +56,8 @@ async def outcomes(*calls: Awaitable[Any]) -> list[Any]:
 
 def hold_writes(node: RestNode) -> asyncio.Event:
     """The node applies no write of a key with "slow" until the event is set."""
-    propose, released = node.service.propose, asyncio.Event()
+    propose = node.service.propose
+    released = asyncio.Event()
 
     async def held(command: bytes, *arguments: Any) -> Any:
         if b"slow" in command:
@@ -146,7 +147,8 @@ async def test_a_node_gets_the_timeout_of_each_call(node: RestNode, relay: Relay
 async def test_a_write_without_an_answer_ends_at_its_timeout(
     node: RestNode, client: AsyncClient, timeout_s: float
 ) -> None:
-    released, began = hold_writes(node), now()
+    released = hold_writes(node)
+    began = now()
     with pytest.raises(Unreachable, match="no response in time") as raised:
         await client.put("slow", "v", timeout=timeout_s)
     assert (raised.value.outcome, now() - began) == (Outcome.UNKNOWN, pytest.approx(timeout_s, abs=0.005))
@@ -359,7 +361,8 @@ async def test_renewals_and_waits_do_not_queue_behind_a_full_socket(
 ) -> None:
     # This burst lets the client's limit of calls grow to that of the socket.
     await asyncio.gather(*(client.get("k") for _ in range(600)))
-    lease, released = await client.grant(10), hold_writes(node)
+    lease = await client.grant(10)
+    released = hold_writes(node)
     writes = asyncio.gather(*(client.increment("slow") for _ in range(1000)))
     await advance(10)
     began = now()
@@ -372,7 +375,8 @@ async def test_renewals_and_waits_do_not_queue_behind_a_full_socket(
 
 
 async def test_slow_calls_do_not_pile_up_sockets(node: RestNode, relay: Relay, client: AsyncClient) -> None:
-    released, writes = hold_writes(node), []
+    released = hold_writes(node)
+    writes = []
     for _ in range(3 * MAX_SOCKETS):
         writes.append(asyncio.create_task(client.put("slow", "v", timeout=600)))
         await advance(1000 * STALL_TIMEOUT_S + 10)

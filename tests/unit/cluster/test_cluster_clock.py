@@ -23,7 +23,8 @@ EPOCH_S = 1_800_000_000
 
 def set_clocks(monkeypatch: pytest.MonkeyPatch, errors_s: dict[str, float]) -> None:
     """The clocks of nodes that start from now on follow the virtual time. ``errors_s``: by their ids."""
-    create, loop = OsEnvironment.__init__, asyncio.get_running_loop()
+    create = OsEnvironment.__init__
+    loop = asyncio.get_running_loop()
     start_s = loop.time()
 
     def with_clock(self: OsEnvironment, config: SimpleNamespace, *more: object, **named: object) -> None:
@@ -151,7 +152,8 @@ async def test_the_clock_asks_seldom_and_counts_on_during_an_outage() -> None:
             raise Unreachable("no node responds")
         return {"wall_ms": answers.pop(0)}
 
-    clock, found = ClusterWallClock(EventLoopRuntime(), status), []
+    clock = ClusterWallClock(EventLoopRuntime(), status)
+    found = []
     with pytest.raises(NoQuorum):
         await clock.fetch_time()
     for pause_s in (0, 1, REFRESH_INTERVAL_S, 60):

@@ -24,7 +24,8 @@ PATIENCE_S = 2
 @pytest.fixture
 def may_fetch(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
     """Until it is set, members answer that they can't send their history yet."""
-    allowed, answer = asyncio.Event(), backfill.handle_backfill_request
+    allowed = asyncio.Event()
+    answer = backfill.handle_backfill_request
 
     async def answer_if_allowed(*arguments: Any) -> bytes | None:
         return await answer(*arguments) if allowed.is_set() else None

@@ -58,7 +58,9 @@ async def test_invalid_hellos(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         leader = await cluster.leader()
         status = await cluster.running_status(leader)
-        right, term, peer = status["cluster_id"], status["term"], cluster.others(leader)[0].name
+        right = status["cluster_id"]
+        term = status["term"]
+        peer = cluster.others(leader)[0].name
         for version, cluster_id, name, code in (
             (PROTOCOL_VERSION, "0" * 16, peer, 4002),
             (PROTOCOL_VERSION, right, "n9", 4005),

@@ -93,8 +93,10 @@ class LockClient:
         if reply.status != 200:
             assert reply.status in (404, 409, 503, 504), reply
             return
-        lease, token = reply.body["lease"], reply.body["fencing_token"]
-        sure_until_s, begun_s = 0.0, 0.0
+        lease = reply.body["lease"]
+        token = reply.body["fencing_token"]
+        sure_until_s = 0.0
+        begun_s = 0.0
         for _ in range(self._random.randrange(1, 3)):
             sent_s = now_s()
             reply = await post(self._cluster, node, f"/v1/leases/{lease}/keepalive")

@@ -66,7 +66,8 @@ def watch(loop: MemoryLoop, stack: ExitStack, node: Node, request: dict[str, Any
 
 def events_of(messages: Iterator[Any], first: int, last: int) -> list[Any]:
     """Reads up to the revision ``last``. Each header must be a correct point to resume after."""
-    events, position = [], first - 1
+    events = []
+    position = first - 1
     while position < last:
         message = next(messages)
         assert "canceled" not in message
@@ -84,7 +85,8 @@ def test_all_members_send_the_same_events(
     loop: MemoryLoop, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     leader = loop.run(cluster.leader())
-    member, server = cluster.others(leader)[0], Server(leader.port, loop=loop)
+    member = cluster.others(leader)[0]
+    server = Server(leader.port, loop=loop)
     compacted = change_keys(server)
     server.call("kv/compaction", revision=compacted)
     loop.run(cluster.caught_up(member))

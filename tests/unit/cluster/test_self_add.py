@@ -55,7 +55,8 @@ async def create_anew(cluster: Cluster, node: Node) -> None:
 def start_empty(node: Node, by: Node) -> None:
     node.kill()
     shutil.rmtree(node.data_dir)
-    node.join, node.options = by.url, ("--add-self",)
+    node.join = by.url
+    node.options = ("--add-self",)
     node.start()
 
 
@@ -103,7 +104,8 @@ async def test_a_successor_at_a_new_address_needs_a_quorum_and_the_former_member
         n2.start()
         await until_voters(cluster, successor, "n1", "n2", "n3")
         assert (await cluster.get(successor, "key")).raw == b"value"
-        n3.join, n3.options = n1.url, ("--add-self",)
+        n3.join = n1.url
+        n3.options = ("--add-self",)
         n3.start()
         assert await n3.exit_code() == 65
         assert (await cluster.running_status(successor))["peer_address"] == successor.peer_address
@@ -255,7 +257,8 @@ async def test_a_member_that_repairs_a_lost_log_keeps_its_cluster(tmp_path: Path
         await create_anew(cluster, n1)
         for segment in n3.data_dir.glob("*.log"):
             segment.unlink()
-        n3.join, n3.options = n1.url, ("--add-self",)
+        n3.join = n1.url
+        n3.options = ("--add-self",)
 
         # The second start finds a log that is intact, but empty.
         for _ in range(2):

@@ -53,7 +53,8 @@ async def test_transfers_under_load(tmp_path: Path) -> None:
         async with Load(cluster.nodes, "load/", writes=writes, writers=6) as load:
             await load.until_acknowledged(50)
             for number in range(6):
-                through, to = cluster.nodes[number % 3], cluster.nodes[(number + number // 3 + 1) % 3]
+                through = cluster.nodes[number % 3]
+                to = cluster.nodes[(number + number // 3 + 1) % 3]
                 assert await transfer(cluster, through, to) == to.name
                 assert await cluster.leader() is to
                 await load.until_acknowledged(20)

@@ -86,7 +86,8 @@ def drop_votes(cluster: Cluster) -> None:
 def test_candidates_timeouts_are_spread_over_the_whole_interval() -> None:
     """5.2: each candidate restarts its randomized election timeout at the start of an election."""
     timing = RaftTiming()
-    low, high = timing.election_timeout_min_ms, timing.election_timeout_max_ms
+    low = timing.election_timeout_min_ms
+    high = timing.election_timeout_max_ms
     draws = [each for waits in candidates(3) for each in waits]
     assert all(low <= each <= high for each in draws)
     tenth = (high - low) / 10

@@ -118,7 +118,8 @@ SCENARIOS = {
 def test_generic(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     scenario = SCENARIOS[name]
     monkeypatch.setattr(run_module, "draw_plan", lambda *_: scenario.plan())
-    probes, outcomes = Counter[str](), Counter[str]()
+    probes = Counter[str]()
+    outcomes = Counter[str]()
 
     # The checks at the end of a run restart nodes, too. These starts don't belong to the scenario.
     during_faults = Counter[str]()

@@ -60,7 +60,8 @@ class SnapshotLab(Lab):
                 self.snapshot(server.node_id)
         while self._coming and self._coming[0][0] <= self.now_ms:
             stream = self._coming.popleft()[1]
-            sender, receiver = stream.envelope.sender, stream.envelope.receiver
+            sender = stream.envelope.sender
+            receiver = stream.envelope.receiver
             breaks_off = not self.reliable and self.random.random() < 0.1
             is_cut = (sender, receiver) in self.cuts or self.servers[sender].node is None
             self.finish(stream, arrives=not breaks_off and not is_cut)

@@ -54,7 +54,8 @@ def test_fractions_of_milliseconds_are_not_lost() -> None:
 
 def test_time_goes_on_in_an_idle_cluster_whose_leader_changes() -> None:
     cluster = running()
-    begun_ms, at_ms = cluster.now_ms, time_ms(cluster)
+    begun_ms = cluster.now_ms
+    at_ms = time_ms(cluster)
     for _ in range(20):
         cluster.run(2000)
         (leader,) = cluster.leaders
@@ -171,7 +172,8 @@ class History:
                 self.cluster.propose(name, b"a")
 
     def _fault(self) -> None:
-        cluster, name = self.cluster, self.random.choice(list(self.cluster.servers))
+        cluster = self.cluster
+        name = self.random.choice(list(self.cluster.servers))
         server = cluster.servers[name]
         match self.random.randrange(8):
             case 0 if server.node is not None:
@@ -212,8 +214,10 @@ def test_between_any_two_entries_no_more_cluster_time_passes_than_real_time(seed
     """
     history = History(seed, size)
     history.play(150)
-    least_ms, last_ms = float("inf"), 0
+    least_ms = float("inf")
+    last_ms = 0
     for real_ms, time_ms in history.committed():
         assert time_ms >= last_ms
         assert time_ms - real_ms < least_ms + 1.001  # the times in the log are whole milliseconds
-        least_ms, last_ms = min(least_ms, time_ms - real_ms), time_ms
+        least_ms = min(least_ms, time_ms - real_ms)
+        last_ms = time_ms

@@ -157,7 +157,8 @@ def test_votes_counted_against_brute_force(size: int) -> None:
     for answers in product([None, True, False], repeat=size):
         votes = {voter: answer for voter, answer in zip(voters, answers, strict=True) if answer is not None}
         votes[NodeId("stranger")] = True
-        yes, no = answers.count(True), answers.count(False)
+        yes = answers.count(True)
+        no = answers.count(False)
         expected = VoteResult.PENDING
         if yes * 2 > size:
             expected = VoteResult.WON

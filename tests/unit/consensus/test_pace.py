@@ -82,7 +82,8 @@ def test_a_reply_after_the_commit_notice_gets_another(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("slow", ["n1", "n2"])
 def test_a_hung_disk_delays_only_one_write(cluster: Cluster, slow: str) -> None:
-    began_ms, leader = cluster.now_ms, cluster.node("n1")
+    began_ms = cluster.now_ms
+    leader = cluster.node("n1")
     cluster.servers[slow].disk.slow = True
     assert not write(cluster)
     while leader.commit_index < leader.log.last_index:

@@ -232,7 +232,8 @@ def test_a_new_leader_announces_itself_at_once() -> None:
 def test_election_timeouts_are_spread_over_the_whole_interval() -> None:
     """Raft uses randomized election timeouts to ensure that split votes are rare."""
     timing = RaftTiming()
-    low, high = timing.election_timeout_min_ms, timing.election_timeout_max_ms
+    low = timing.election_timeout_min_ms
+    high = timing.election_timeout_max_ms
     draws = [Cluster(["n1", "n2", "n3"], seed=seed).node("n1").tick_due_at_ms for seed in range(600)]
     assert all(low <= each <= high for each in draws)
     tenth = (high - low) / 10

@@ -19,7 +19,8 @@ from raftkv.consensus.types import HardState, Index, NodeId, RaftLimits, Storage
 from tests.support.consensus.harness import Cluster, entries, entry
 from tests.support.consensus.single import Single, append, messages
 
-N2, N3 = NodeId("n2"), NodeId("n3")
+N2 = NodeId("n2")
+N3 = NodeId("n3")
 
 
 def test_the_leader_appends_and_sends_in_parallel() -> None:

@@ -9,7 +9,8 @@ from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.roles import Follower, Leader, PreCandidate
 from raftkv.consensus.types import Entry, EntryKind, HardState, Incarnation, Index, Membership, NodeId, Term
 
-ME, OTHER = NodeId("n1"), NodeId("n2")
+ME = NodeId("n1")
+OTHER = NodeId("n2")
 
 
 def after_a_timeout(directory: str, *voters: NodeId) -> ConsensusNode:

@@ -23,7 +23,9 @@ from raftkv.consensus.types import (
     RemoveMember,
 )
 
-N1, N2, N4 = NodeId("n1"), NodeId("n2"), NodeId("n4")
+N1 = NodeId("n1")
+N2 = NodeId("n2")
+N4 = NodeId("n4")
 SEVENTH = Incarnation("disk", 7, "g")
 
 

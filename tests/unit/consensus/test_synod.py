@@ -60,7 +60,9 @@ def following(state: State) -> Iterator[State]:
 
 def outcomes() -> set[frozenset[str]]:
     """Which values were chosen, in all runs."""
-    found, seen, waiting = set(), {State()}, [State()]
+    found = set()
+    seen = {State()}
+    waiting = [State()]
     while waiting:
         state = waiting.pop()
         values = set()
@@ -110,7 +112,8 @@ def test_two_values_are_chosen_without(
 
 
 def test_a_value_needs_a_majority_of_each_group() -> None:
-    learner, accepted = PaxosLearner[str](), AcceptedProposal(3, "x")
+    learner = PaxosLearner[str]()
+    accepted = AcceptedProposal(3, "x")
     for name in ("a", "b"):
         learner.record_acceptance(name, accepted)
     assert learner.find_chosen_value([("a", "b", "c")]) == "x"

@@ -23,7 +23,8 @@ from raftkv.consensus.types import Index, Membership, NodeId, RaftTiming, Term
 from tests.support.consensus.harness import Cluster
 from tests.support.consensus.single import Single, append, messages, votes
 
-N2, N3 = NodeId("n2"), NodeId("n3")
+N2 = NodeId("n2")
+N3 = NodeId("n3")
 TIMEOUT_MS = RaftTiming().election_timeout_min_ms
 
 

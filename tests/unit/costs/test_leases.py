@@ -61,7 +61,8 @@ def test_a_backup_of_an_import_gives_each_lease_its_ttl() -> None:
 
 
 def test_the_steps_of_a_move() -> None:
-    driven, shard = Driven(), shard_of_key(b"{tag}")
+    driven = Driven()
+    shard = shard_of_key(b"{tag}")
     driven.do(encode_step("home", steps.BeginSharding, "g1", []))
     for number in LEASES:
         driven.do(encode_put(b"{tag}%d" % number, b"", ttl_ms=TTL_MS))

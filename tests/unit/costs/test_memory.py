@@ -63,7 +63,8 @@ def test_deleted_values_are_freed_in_steps(later_puts: int) -> None:
 @pytest.mark.parametrize("value_bytes", [15_000, 150_000], ids=["default limits", "larger limits"])
 def test_freeing_keeps_up_with_large_entries(monkeypatch: pytest.MonkeyPatch, value_bytes: int) -> None:
     monkeypatch.setattr(history, "MAX_BYTES", 2 * MIB)
-    driven, batch = Driven(), encode_batch_of([encode_put(b"k", bytes(value_bytes))] * 100)
+    driven = Driven()
+    batch = encode_batch_of([encode_put(b"k", bytes(value_bytes))] * 100)
     used_mib = [_used_mib_after(driven, batch) for _ in range(15)]
     assert used_mib[-1] < used_mib[4] + 1
 

@@ -30,7 +30,9 @@ class AtNode:
     """``database`` at a node that learns of each result after ``delay_s``."""
 
     def __init__(self, database: Database, delay_s: float) -> None:
-        self.authorize, self._execute, self._delay_s = database.authorize, database.execute, delay_s
+        self.authorize = database.authorize
+        self._execute = database.execute
+        self._delay_s = delay_s
 
     async def execute(self, command: bytes, **options: Any) -> Any:
         result = await self._execute(command, **options)

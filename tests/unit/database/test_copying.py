@@ -55,7 +55,8 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def move_in_pieces(store: ShardedStore, during: Any = None, before: str = "freeze") -> None:
     """``await during()`` once, before the source's call ``before``. The source must be left empty."""
-    source, target = store.services[HOME_GROUP_NAME], store.services["g2"]
+    source = store.services[HOME_GROUP_NAME]
+    target = store.services["g2"]
     waiting = [during] if during else []
 
     async def once(*_: Any) -> None:
@@ -77,7 +78,9 @@ async def move_in_pieces(store: ShardedStore, during: Any = None, before: str = 
 @pytest.mark.parametrize("before", ["changes", "freeze"])
 @pytest.mark.parametrize("is_recreated", [False, True], ids=["one revision", "small changes of large keys"])
 async def test_large_values_that_are_written_during_the_copy(before: str, is_recreated: bool) -> None:
-    store, keys, value = await begun(), [b"{job}%d" % number for number in range(30)], bytes(1_000)
+    store = await begun()
+    keys = [b"{job}%d" % number for number in range(30)]
+    value = bytes(1_000)
     for key in keys:
         await store.execute(Put(key, b""))
 
@@ -95,7 +98,8 @@ async def test_large_values_that_are_written_during_the_copy(before: str, is_rec
 
 @pytest.mark.usefixtures("small_pieces")
 async def test_long_keys_are_copied_deleted_and_swept() -> None:
-    store, keys = await begun(), [b"{job}%02d" % number + bytes(1_000) for number in range(40)]
+    store = await begun()
+    keys = [b"{job}%02d" % number + bytes(1_000) for number in range(40)]
     for key in keys:
         await store.execute(Put(key, b""))
     await move_in_pieces(store, lambda: store.execute(DeleteRange(keys[0], keys[20])))
@@ -107,7 +111,8 @@ async def test_long_keys_are_copied_deleted_and_swept() -> None:
     "pattern", ["user's %d", f"{CLIENT}:%d:1", "client:%032x:1:1"], ids=["users", "one client", "clients"]
 )
 async def test_many_idempotency_keys(pattern: str) -> None:
-    store, keys = await begun(), [pattern % number for number in range(1, 400)]
+    store = await begun()
+    keys = [pattern % number for number in range(1, 400)]
     results = [await store.execute(Put(KEY, b""), idempotency_key=key) for key in keys]
     await move_in_pieces(store)
     assert [await store.execute(Put(KEY, b""), idempotency_key=key) for key in keys] == results
@@ -123,7 +128,8 @@ async def test_many_leases_without_keys() -> None:
 
 @pytest.mark.usefixtures("small_pieces")
 async def test_a_move_ends_although_clients_write_faster_than_it_copies() -> None:
-    store, keys = await begun(), list[bytes]()
+    store = await begun()
+    keys = list[bytes]()
 
     async def write(*_: Any) -> None:
         assert len(keys) < 2_000, "it never catches up"
@@ -138,7 +144,8 @@ async def test_a_move_ends_although_clients_write_faster_than_it_copies() -> Non
 
 async def test_the_pieces_of_two_movers_are_not_mixed() -> None:
     """One has found the shard empty. Before it freezes the shard, another copies a row that changes again."""
-    store, others = await begun(), [0]
+    store = await begun()
+    others = [0]
 
     async def interfere(*_: Any) -> None:
         if others and not others.pop():
@@ -161,10 +168,12 @@ async def test_the_pieces_of_two_movers_are_not_mixed() -> None:
 @pytest.mark.parametrize("before", ["rows", "freeze"])
 async def test_a_move_that_would_fill_the_target_is_refused(before: str) -> None:
     """The target's clients can write meanwhile."""
-    store, keys = ShardedStore((HOME_GROUP_NAME, "g2")), [b"{job}%d" % number for number in range(100)]
+    store = ShardedStore((HOME_GROUP_NAME, "g2"))
+    keys = [b"{job}%d" % number for number in range(100)]
     store.start("g2", target := FakeService(cluster_id="small", quota_bytes=100_000))
     await store.begin()
-    waiting, sizes_bytes = keys.copy(), []
+    waiting = keys.copy()
+    sizes_bytes = []
 
     async def write(*_: Any) -> None:
         while waiting:

@@ -30,7 +30,8 @@ class FullService(FakeService):
         await self.database.execute(GrantLease(LEASE, 60_000), deadline=inf)
         for key in (b"a", b"b"):
             await self.database.execute(Put(key, b"v" * 500_000), deadline=inf)
-        self.database.quota.limit_bytes, self.database.quota.limiting_member = 1000, "n1"
+        self.database.quota.limit_bytes = 1000
+        self.database.quota.limiting_member = "n1"
         self.full_bytes = self.database.statistics().size_bytes
         return self
 

@@ -208,10 +208,8 @@ async def test_without_http_keys_of_other_groups_are_an_error_that_changes_nothi
     store = ShardedStore()
     await store.begin()
     await move(store, "g2")
-    database, revision = (
-        store.services[HOME_GROUP_NAME].database,
-        store.services[HOME_GROUP_NAME].database.revision,
-    )
+    database = store.services[HOME_GROUP_NAME].database
+    revision = store.services[HOME_GROUP_NAME].database.revision
     for operation in (
         lambda: database.get(b"{job}", deadline=store.deadline),
         lambda: database.execute(Put(b"{job}", b""), deadline=store.deadline),
@@ -289,7 +287,8 @@ async def test_what_an_unfinished_copy_has_left_is_removed() -> None:
 
 async def test_a_retry_is_recognized_if_only_a_part_of_a_lot_moves() -> None:
     """The results of a client travel with the first shard of a lot, whose move another mover gives up."""
-    store, first = ShardedStore(), SHARD - 1
+    store = ShardedStore()
+    first = SHARD - 1
     await store.begin()
     numbered = f"client:{'0' * 32}:1:1"
     written = await store.execute(Put(KEY, b""), idempotency_key=numbered)

@@ -14,7 +14,8 @@ from raftkv.database.large_requests import TimeSlicer, yield_to_event_loop
 async def test_others_get_several_passes_unless_the_node_is_busy(
     monkeypatch: pytest.MonkeyPatch, pass_s: float, passes: int
 ) -> None:
-    loop, counted = asyncio.get_running_loop(), 0
+    loop = asyncio.get_running_loop()
+    counted = 0
 
     def count() -> None:
         nonlocal counted, handle
@@ -37,7 +38,8 @@ async def test_a_long_computation_pauses_at_regular_steps() -> None:
             done.append(number)
             yield number
 
-    computation, seen = asyncio.create_task(TimeSlicer().collect(steps())), set()
+    computation = asyncio.create_task(TimeSlicer().collect(steps()))
+    seen = set()
     while not computation.done():
         await asyncio.sleep(0)
         seen.add(len(done))

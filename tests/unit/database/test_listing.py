@@ -23,7 +23,8 @@ async def test_newer_keys_are_skipped(*, limit: int | None, reverse: bool) -> No
 
     async def pages() -> list[bytes]:
         seen: list[bytes] = []
-        view, bound = RangeView(store, revision, b"", None), None
+        view = RangeView(store, revision, b"", None)
+        bound = None
         while True:
             page = await view.read_page(limit, resume_key=bound, reverse=reverse)
             assert page.items  # no page is empty only because newer keys were skipped

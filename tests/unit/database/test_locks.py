@@ -43,7 +43,8 @@ async def test_a_free_lock_is_had_with_one_write() -> None:
 async def test_who_does_not_wait_leaves_no_trace() -> None:
     table = Table()
     first = await table.acquire(ttl_ms=1000, wait_ms=0)
-    revision, leases = table.machine.store.revision, len(table.machine.leases)
+    revision = table.machine.store.revision
+    leases = len(table.machine.leases)
     with pytest.raises(LockHeld) as held:
         await table.acquire(ttl_ms=1000, wait_ms=0)
     assert held.value.extra == {"holder": {"lease": first.lease, "fencing_token": first.fencing_token}}

@@ -63,7 +63,8 @@ async def test_a_store_grows_and_shrinks() -> None:
 async def test_what_belongs_to_a_shard_moves_along() -> None:
     store = ShardedStore()
     await store.begin()
-    home, shard = store.services[HOME_GROUP_NAME], shard_of_key(b"job")
+    home = store.services[HOME_GROUP_NAME]
+    shard = shard_of_key(b"job")
     home.time_ms = 1_000
     lease = (await store.execute(GrantLease(0, 10_000, key=b"job"))).lease
     token = (await store.execute(Put(b"job", b"1", lease=lease))).revision
@@ -95,7 +96,8 @@ async def test_what_belongs_to_a_shard_moves_along() -> None:
 @pytest.mark.parametrize("seed", spread(range(scaled(6)), 6))
 async def test_moves_under_load_with_lost_connections(seed: int) -> None:
     """Several movers, which lose connections and are replaced; clients that retry with idempotency keys."""
-    rng, store = Random(seed), ShardedStore()
+    rng = Random(seed)
+    store = ShardedStore()
     await store.begin()
     counts: Counter[bytes] = Counter()
     revisions: dict[bytes, int] = {}
@@ -104,7 +106,8 @@ async def test_moves_under_load_with_lost_connections(seed: int) -> None:
     async def client(name: int) -> None:
         number = 0
         while not is_over:
-            key, number = b"{%d}" % rng.randrange(8), number + 1
+            key = b"{%d}" % rng.randrange(8)
+            number = number + 1
             while True:
                 try:
                     found = await store.get(key)
@@ -160,7 +163,8 @@ async def test_only_an_empty_cluster_joins() -> None:
 
 async def test_a_shard_can_not_stay_in_a_group_that_is_removed() -> None:
     """Otherwise, the group would never be removed."""
-    store, shard = ShardedStore(), shard_of_key(b"key")
+    store = ShardedStore()
+    shard = shard_of_key(b"key")
     await store.begin()
     admin = store.admins[HOME_GROUP_NAME]
     await admin.move_shard(shard, "g2", store.deadline)

@@ -59,7 +59,8 @@ async def test_memory_for_failed_logins_is_bounded(monkeypatch: pytest.MonkeyPat
 
 async def test_cancelled_logins_count_as_failures(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passwords, "verify_password", lambda password, hashed: False)
-    checks, source = passwords.PasswordVerifier(), ("1.2.3.4", "ada")
+    checks = passwords.PasswordVerifier()
+    source = ("1.2.3.4", "ada")
     for number in range(10):
         login = asyncio.create_task(checks.verify(source, f"guess {number}", ""))
         await asyncio.sleep(0)

@@ -25,7 +25,9 @@ from raftkv.state_machine.store.row import FIRST_CLIENT_KEY
 from tests.support.scale import examples
 from tests.support.state_machine import encoded
 
-READ, WRITE, WATCH = Action.READ, Action.WRITE, Action.WATCH
+READ = Action.READ
+WRITE = Action.WRITE
+WATCH = Action.WATCH
 Range = tuple[bytes, bytes | None]
 KEYS = [b"a", b"b", b"c", b"d", b"e"]
 RANGES = st.tuples(st.sampled_from(KEYS), st.none() | st.sampled_from(KEYS))
@@ -109,7 +111,8 @@ def test_permissions_as_text() -> None:
     assert format_permission([WATCH], b"a", b"c") == "watch:a..c"
 
 
-PUT, GET = encoded.encode_put(b"p", b"v"), encoded.encode_get(b"g")
+PUT = encoded.encode_put(b"p", b"v")
+GET = encoded.encode_get(b"g")
 NEEDS = [
     (PUT, [RequiredPermission(WRITE, b"p", b"p\0")]),
     (encoded.encode_put(b"p", b"v", ttl_ms=5), [RequiredPermission(WRITE, b"p", b"p\0")]),

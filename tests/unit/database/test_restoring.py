@@ -401,7 +401,8 @@ async def test_confirm_does_not_treat_replaced_cluster_as_ancestor() -> None:
 async def test_a_step_of_the_old_home_cluster_is_rejected_in_the_log() -> None:
     """It may have been on its way when the new one read what the groups have."""
     store = await started()
-    old, g2 = store.table.home_cluster_id, store.admins["g2"].rpc_handler
+    old = store.table.home_cluster_id
+    g2 = store.admins["g2"].rpc_handler
     store.restore(HOME_GROUP_NAME, store.backup(HOME_GROUP_NAME))
     await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline, replace=True)
     (why,) = await g2.call(
@@ -414,7 +415,8 @@ async def test_a_step_of_the_old_home_cluster_is_rejected_in_the_log() -> None:
 async def test_a_frozen_copy_is_deleted_although_its_shard_has_moved_again() -> None:
     """The restored home cluster doesn't know of it. Its group could never be removed."""
     store = await started()
-    backup, mover = store.backup(HOME_GROUP_NAME), store.mover()
+    backup = store.backup(HOME_GROUP_NAME)
+    mover = store.mover()
     await store.admins[HOME_GROUP_NAME].move_shard(shard_of_key(b"g2"), "g3", store.deadline)
     while store.owners(shard_of_key(b"g2")) != ["g3"]:
         await mover.run_round()
@@ -451,7 +453,8 @@ async def test_the_home_cluster_is_lost_at_any_moment_of_a_move(calls: int) -> N
 @pytest.mark.parametrize("replace", [True, False])
 @pytest.mark.parametrize("seed", spread(range(4), 4))
 async def test_a_confirmation_that_fails_is_repeated(seed: int, replace: bool) -> None:
-    rng, store = Random(seed), await started()
+    rng = Random(seed)
+    store = await started()
     for name, backup in backups(store).items():
         store.restore(f"copy of {name}", backup)
     store.fails = lambda: rng.random() < 0.03
@@ -465,7 +468,8 @@ async def test_a_confirmation_that_fails_is_repeated(seed: int, replace: bool) -
 
 async def test_if_several_backups_have_a_shard_the_latest_owner_gets_it() -> None:
     """All groups are restored, each from another moment."""
-    store, saved = await started(), {}
+    store = await started()
+    saved = {}
     for name in ("g3", "g2", HOME_GROUP_NAME):
         await move(store, b"key", name)
         await store.execute(Put(b"key", name.encode()))
@@ -523,8 +527,10 @@ async def test_two_copies_of_the_accounts_that_arrive_together_are_not_mixed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The later one differs from what the group had only in another user."""
-    store, copies = await started(), []
-    home, g2 = store.admins[HOME_GROUP_NAME].rpc_handler, store.services["g2"]
+    store = await started()
+    copies = []
+    home = store.admins[HOME_GROUP_NAME].rpc_handler
+    g2 = store.services["g2"]
     for change in (put_user(store, "brief"), put_user(store, "other")):
         await change
         version, rows = await home.call("accounts", deadline=store.deadline)

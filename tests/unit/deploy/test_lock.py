@@ -17,7 +17,8 @@ LOCK = (ROOT / "requirements.lock").read_text()
 
 def test_the_locked_versions_are_those_that_raftkv_supports() -> None:
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    project, groups = settings["project"], settings["dependency-groups"]
+    project = settings["project"]
+    groups = settings["dependency-groups"]
     wanted = chain(project["dependencies"], *project["optional-dependencies"].values(), *groups.values())
     for requirement in map(Requirement, wanted):
         versions = re.findall(rf"^{requirement.name}==(\S+)", LOCK, re.MULTILINE)

@@ -26,7 +26,10 @@ from tests.support.fuzz.mutations import mutated
 from tests.support.scale import examples
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-DATA, HEADERS, SETTINGS, CONTINUATION = 0, 1, 4, 9
+DATA = 0
+HEADERS = 1
+SETTINGS = 4
+CONTINUATION = 9
 REQUESTS: dict[str, tuple[str, dict[str, Any]]] = {  # by method: its path in the gateway, and a request
     "Authenticate": ("auth/authenticate", {"name": "root", "password": "wrong"}),
     "Watch": ("watch", {"create_request": {"key": b"k", "filters": [1], "start_revision": 2}}),
@@ -86,7 +89,8 @@ def test_messages_are_read_or_rejected(name: str, data: st.DataObject) -> None:
 @given(st.lists(documents, max_size=3).map(b"".join), st.integers(1, 40))
 @examples(100)
 def test_a_stream_is_split_the_same_however_it_arrives(data: bytes, size: int) -> None:
-    whole, in_pieces = JsonStreamSplitter(), JsonStreamSplitter()
+    whole = JsonStreamSplitter()
+    in_pieces = JsonStreamSplitter()
     found = [each for at in range(0, len(data), size) for each in in_pieces.feed(data[at : at + size])]
     assert found == list(whole.feed(data))
     assert b"".join(found) + in_pieces.buffer == data
@@ -96,7 +100,8 @@ def test_a_stream_is_split_the_same_however_it_arrives(data: bytes, size: int) -
 @examples(150)
 def test_headers_are_repaired_the_same_however_they_arrive(data: bytes, size: int) -> None:
     def passed_on(size: int) -> bytes | None:
-        repair, sent = AuthorityHeaderRewriter(), PREFACE + data
+        repair = AuthorityHeaderRewriter()
+        sent = PREFACE + data
         pieces = (sent[at : at + size] for at in range(0, len(sent), size))
         try:
             return b"".join([repair.feed(each) if repair.is_needed else each for each in pieces])

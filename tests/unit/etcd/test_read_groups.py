@@ -27,7 +27,9 @@ class Reader:
     """A connection to a node whose ``barriers`` only end when the test says so."""
 
     def __init__(self, node: RestNode, socket: Any) -> None:
-        self.node, self.socket, self.client = node, socket, new_client()
+        self.node = node
+        self.socket = socket
+        self.client = new_client()
         self.barriers: list[asyncio.Future[None]] = []
         self._codes: dict[int, int] = {}
         self._bodies: dict[int, bytes] = defaultdict(bytes)
@@ -84,7 +86,8 @@ def reader(node: RestNode) -> Iterator[Reader]:
     node.wait(lambda: node.is_idle)
 
 
-A, B = {"key": b"a"}, {"key": b"b"}
+A = {"key": b"a"}
+B = {"key": b"b"}
 
 
 def test_calls_share_a_barrier_and_keep_their_results(reader: Reader) -> None:
@@ -142,7 +145,8 @@ def test_a_node_that_stops_rejects_each_call(reader: Reader, monkeypatch: pytest
 def test_credentials_that_are_required_meanwhile_are_checked(reader: Reader) -> None:
     [stream] = reader.send(A)
     accounts = reader.node.service.database.accounts
-    accounts.auth_required, accounts.allows_anonymous = True, False
+    accounts.auth_required = True
+    accounts.allows_anonymous = False
     reader.barriers[0].set_result(None)
     assert reader.code(stream) == StatusCode.INVALID_ARGUMENT
 
@@ -181,7 +185,8 @@ def test_a_call_that_is_aborted_while_it_runs_cancels_no_other(
     database = reader.node.service.database
     reader.node.store.put(b"large", value := bytes(2 * MAX_UNRESERVED_BYTES), None)
     first, second = reader.send(A, {"key": b"large"})
-    item, call = database.get_local, reader.node.connections[0].calls[first]
+    item = database.get_local
+    call = reader.node.connections[0].calls[first]
 
     def abort_first(key: bytes, revision: int) -> Any:
         if key == b"a":
@@ -211,7 +216,8 @@ def test_without_a_leader_each_call_is_checked_first(reader: Reader) -> None:
 
 
 def test_all_responses_can_share_an_encoded_header() -> None:
-    encode, header = ProtobufCodec().encode, {"revision": 1}
+    encode = ProtobufCodec().encode
+    header = {"revision": 1}
     for method in METHODS.values():
         if "header" in method.response_type.fields_by_name:
             assert method.response_type.fields_by_name["header"].number == 1

@@ -71,7 +71,8 @@ def outage(node: RestNode, staleness_ms: float | None = 60_000) -> Iterator[None
     service = node.service
     service.staleness, service.barrier_error = staleness_ms, NoQuorum("there is no leader")
     yield
-    service.staleness, service.barrier_error = 0, None
+    service.staleness = 0
+    service.barrier_error = None
 
 
 def join_queue(node: RestNode, gateway: Server, call: Call, name: str, **metadata: str) -> Stream:

@@ -51,7 +51,8 @@ ODD_CONDITIONS = [[2, [b"x"]], [2, "text"], [2, {"a": 1}], [4, [msgpack.ExtType(
 @given(st.lists(datas, max_size=8))
 @examples(60)
 def test_two_machines_stay_equal(entries: list[bytes]) -> None:
-    one, other = KvMachine(), KvMachine()
+    one = KvMachine()
+    other = KvMachine()
     for time_ms, data in enumerate(entries):
         before = seen(one)
         with unless_newer():

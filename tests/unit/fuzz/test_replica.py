@@ -202,7 +202,8 @@ def an_envelope(player: Player, data: st.DataObject) -> m.Envelope:
         case "any":
             term = data.draw(terms)
     message = data.draw(messages(term))
-    sender, receiver = data.draw(SENDERS), data.draw(RECEIVERS)
+    sender = data.draw(SENDERS)
+    receiver = data.draw(RECEIVERS)
     return m.Envelope(NodeId(sender), receiver, Term(term), message)
 
 
@@ -217,7 +218,8 @@ def one_step(player: Player, data: st.DataObject) -> None:
             with suppress(TooManyRequests):
                 player.barrier(data.draw(TIMEOUTS))
         case 3:
-            change, force = data.draw(st.sampled_from(CHANGES)), data.draw(st.booleans())
+            change = data.draw(st.sampled_from(CHANGES))
+            force = data.draw(st.booleans())
             player.change(change, force, data.draw(TIMEOUTS))
         case 4:
             player.replica.on_peer_lost(NodeId(data.draw(LOST)))

@@ -180,7 +180,8 @@ def test_requests(
 ) -> None:
     target = f"{path}?{query}" if query else path
     if in_chunks and body is not None:
-        headers, body = [*headers, ("Transfer-Encoding", "chunked")], chunked(*([body] if body else []))
+        headers = [*headers, ("Transfer-Encoding", "chunked")]
+        body = chunked(*([body] if body else []))
     with Connection(node) as client:
         client.send(request_bytes(method, target.encode(), headers, body))
         reply = client.reply(method)

@@ -38,8 +38,10 @@ WRONG = (*NUMBERS, True, None, b"", b"k", "", "a", [], [1], [KEY, b"row"], [KEY,
 
 def step_of(rng: Random, changed_at: int) -> list[Any]:
     """Usually one that is possible, and often with a wrong value."""
-    epoch, piece = rng.randrange(1, 4), rng.randrange(1, 3)
-    leases, results = [[LEASE, 1_000, 500, False]], [["once", 9, b"f" * 17, b"r"]]
+    epoch = rng.randrange(1, 4)
+    piece = rng.randrange(1, 3)
+    leases = [[LEASE, 1_000, 500, False]]
+    results = [["once", 9, b"f" * 17, b"r"]]
     step: list[Any] = rng.choice(
         [
             [steps.BeginSharding, "g1", []],
@@ -68,7 +70,8 @@ def step_of(rng: Random, changed_at: int) -> list[Any]:
     if rng.random() < 0.01:
         return [steps.FenceGroup]
     if rng.random() < 0.5:
-        values, at = step, rng.randrange(1, len(step))
+        values = step
+        at = rng.randrange(1, len(step))
         while isinstance(values[at], list) and values[at] and rng.random() < 0.8:
             values, at = values[at], rng.randrange(len(values[at]))
         values[at] = rng.choice(WRONG)
@@ -82,7 +85,8 @@ def test_wrong_steps_do_no_harm(seed: int) -> None:
     others = [encode_put(KEY, b"v"), encode_put(KEY, b"v", ttl_ms=1_000), encode_delete(KEY)]
     others += [encode_put(KEY, b"v", lease=LEASE), encode_grant(1_000, 0, KEY)]
     for _ in range(20):
-        machine, command = KvMachine(), encode_level(FEATURE_LEVEL)
+        machine = KvMachine()
+        command = encode_level(FEATURE_LEVEL)
         for seq in range(1, 40):
             machine.apply(seq * 700, machine.encode_batch(BatchId("n1", 1, seq, seq), [command]))
             changed_at = 0 if machine.shards is None else machine.shards.membership.changed_revision

@@ -26,7 +26,8 @@ from tests.support.scale import scaled
 
 def test_a_killed_process_never_cleans_up_and_is_freed(monkeypatch: pytest.MonkeyPatch) -> None:
     only(monkeypatch, "step", "kill")
-    cleaned, clients = [], []
+    cleaned = []
+    clients = []
 
     @contextmanager
     def plain() -> Iterator[None]:
@@ -172,7 +173,8 @@ def test_each_fault_delays_requests(monkeypatch: pytest.MonkeyPatch, kind: str) 
 
 @without_faults
 async def test_a_lock_that_expired_during_a_pause_is_not_acquired(sim: Sim) -> None:
-    first, seen = sim.client().lock("x"), []
+    first = sim.client().lock("x")
+    seen = []
     await first.acquire()
 
     async def worker(client: AsyncClient) -> None:
@@ -269,7 +271,8 @@ def test_a_run_lasts_for_the_period_of_its_program() -> None:
 
 @without_faults
 async def test_processes_share_events_and_see_only_their_own_tasks(sim: Sim) -> None:
-    ready, tasks = asyncio.Event(), []
+    ready = asyncio.Event()
+    tasks = []
 
     async def worker(client: AsyncClient) -> None:
         await ready.wait()

@@ -91,7 +91,8 @@ class Late(Exception):
 
 class Ledger:
     def __init__(self) -> None:
-        self.row, self.deposits = (0, 0), 0
+        self.row = (0, 0)
+        self.deposits = 0
 
     def fenced(self, token: int, statement: str, *values: int) -> Any:
         with closing(sqlite3.connect(":memory:")) as ledger:
@@ -163,7 +164,8 @@ async def test_counter(sim: Sim) -> None:
 async def test_shared_work(sim: Sim) -> None:
     customers = ["ada", "bob", "eve"]
     tokens: dict[str, dict[int, int]] = defaultdict(dict)  # by customer and revision
-    served_s, shares = {}, {}
+    served_s = {}
+    shares = {}
 
     async def worker(client: AsyncClient, name: str) -> None:
         async with client.partitions("customers", 4, ttl=TTL_S, value=name) as partitions:

@@ -18,11 +18,9 @@ without_faults = simulate(replay="0:none")
 
 
 def instants(expression: str, after: str, count: int) -> list[str]:
-    cron, instant, found = (
-        CronExpression(expression, "Europe/Berlin"),
-        datetime.fromisoformat(after).timestamp(),
-        [],
-    )
+    cron = CronExpression(expression, "Europe/Berlin")
+    instant = datetime.fromisoformat(after).timestamp()
+    found = []
     for _ in range(count):
         instant = cron.next_due_after(instant)
         found.append(f"{cron.to_local_time(instant):%d %H:%M%z}")
@@ -54,7 +52,8 @@ def test_an_interval_continues_in_the_repeated_hour() -> None:
 
 @pytest.mark.parametrize(("expression", "step_s"), [("* * * * *", 60), ("0 0 * * *", 86_400)])
 def test_the_last_instant_of_ten_years(expression: str, step_s: int) -> None:
-    cron, now = CronExpression(expression, "UTC"), 3650 * 86_400 + 7_000
+    cron = CronExpression(expression, "UTC")
+    now = 3650 * 86_400 + 7_000
     assert cron.find_last_due(0, now) == now // step_s * step_s
     assert cron.find_last_due(step_s, step_s + 1) == step_s
 
@@ -159,7 +158,9 @@ async def test_a_schedule_is_late_until_a_scheduler_returns(sim: Sim, missed: Mi
 @without_faults
 async def test_a_scheduler_of_0_2_0_causes_no_false_alert(sim: Sim) -> None:
     """It advances ``last``, and keeps the fields that it doesn't know."""
-    client, key, due = sim.client(), "schedules/{report}/state", await until_due(-5)
+    client = sim.client()
+    key = "schedules/{report}/state"
+    due = await until_due(-5)
     await run_for(sim, 2)
     await asyncio.sleep(90)
     await client.put(key, json.dumps((await client.get(key)).json() | {"last": due}))
@@ -175,7 +176,8 @@ async def test_a_run_names_the_task_that_it_has_enqueued(sim: Sim) -> None:
         run.enqueued("shop.report", "7")
         scheduler.stop()
 
-    scheduler, client = sim.client(), sim.client()
+    scheduler = sim.client()
+    client = sim.client()
     await scheduler.schedule("report", "* * * * * *", enqueue, retry=True)
     (run,) = await client.schedule_runs("report")
     assert (run.status, run.task, run.task_id) == ("enqueued", "shop.report", "7")
@@ -188,7 +190,8 @@ async def test_a_run_names_the_task_that_it_has_enqueued(sim: Sim) -> None:
 @without_faults
 async def test_a_schedule_is_only_deleted_without_a_scheduler(sim: Sim) -> None:
     await until_due(-5)
-    client, scheduler = sim.client(), asyncio.create_task(run_for(sim, 10))
+    client = sim.client()
+    scheduler = asyncio.create_task(run_for(sim, 10))
     await asyncio.sleep(7)
     with pytest.raises(LockHeld, match="Stop its schedulers"):
         await client.delete_schedule("report")

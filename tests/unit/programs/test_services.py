@@ -32,7 +32,8 @@ class Table:
 @without_faults
 async def test_arguments_and_results_are_copied_also_by_parts_of_a_service(sim: Sim) -> None:
     table = Table()
-    db, row = sim.service("db", SimpleNamespace(users=table, open=lambda: table)), {"n": 1}
+    db = sim.service("db", SimpleNamespace(users=table, open=lambda: table))
+    row = {"n": 1}
     await db.users.add(row)
     row["n"] = 2
     (await (await db.open()).first())["n"] = 3

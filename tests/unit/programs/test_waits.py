@@ -170,7 +170,8 @@ async def test_a_waiter_is_not_overtaken_however_long_it_waits(sim: Sim) -> None
 @pytest.mark.parametrize("fault", ["hangs", "is cut off from the others"])
 @without_faults
 async def test_a_waiter_learns_of_its_turn_although_its_node_does_not(sim: Sim, fault: str) -> None:
-    cluster, got = sim._run.cluster, list[int]()
+    cluster = sim._run.cluster
+    got = list[int]()
     node = next(each for each in cluster.servers.values() if not each.is_leader)
     others = [url for url in cluster.endpoints if node.name not in url]
 

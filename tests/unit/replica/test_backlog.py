@@ -107,7 +107,8 @@ def test_batches_that_were_given_up_make_room_for_a_new_one() -> None:
 def test_a_turn_follows_when_the_disk_of_the_leader_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(node_limits=RaftLimits(max_pending_bytes=100))
     leader = cluster.elect()
-    persisted, marks = leader.replica.node.on_persisted, list[StorageWriteId]()
+    persisted = leader.replica.node.on_persisted
+    marks = list[StorageWriteId]()
     monkeypatch.setattr(leader.replica.node, "on_persisted", marks.append)
     leader.put(b"first", b"x" * 200)
     cluster.settle()
@@ -121,7 +122,8 @@ def test_a_turn_follows_when_the_disk_of_the_leader_makes_room(monkeypatch: pyte
 def test_a_follower_forwards_no_more_than_its_send_queue_holds(
     value_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster, sent = Cluster(), list[Envelope]()
+    cluster = Cluster()
+    sent = list[Envelope]()
     cluster.elect()
     follower = cluster.followers[0]
     monkeypatch.setattr(cluster, "send", sent.append)

@@ -24,7 +24,8 @@ VALUE_BYTES = MAX_COMMAND_BYTES - (len(encode_put(b"k", bytes(1 << 16))) - (1 <<
 def test_a_command_that_is_too_large_is_rejected(is_leader: bool) -> None:
     cluster = Cluster()
     leader = cluster.elect()
-    server, last_index = leader if is_leader else cluster.followers[0], leader.replica.node.log.last_index
+    server = leader if is_leader else cluster.followers[0]
+    last_index = leader.replica.node.log.last_index
     with pytest.raises(TooLarge, match="Split it") as raised:
         server.put(b"k", bytes(VALUE_BYTES + 1))
     cluster.settle()
@@ -33,9 +34,11 @@ def test_a_command_that_is_too_large_is_rejected(is_leader: bool) -> None:
 
 def test_the_leader_ignores_a_batch_that_is_too_large() -> None:
     cluster = Cluster()
-    leader, follower = cluster.elect(), cluster.followers[0]
+    leader = cluster.elect()
+    follower = cluster.followers[0]
     node = leader.replica.node
-    last_index, proposal = node.log.last_index, Propose((bytes(MAX_ENTRY_BYTES + 1),))
+    last_index = node.log.last_index
+    proposal = Propose((bytes(MAX_ENTRY_BYTES + 1),))
     cluster.send(Envelope(follower.name, leader.name, node.current_term, proposal))
     cluster.settle()
     assert node.log.last_index == last_index
@@ -49,7 +52,8 @@ def test_an_entry_of_any_kind_that_is_too_large_is_a_broken_invariant() -> None:
 
 def test_the_largest_command_fits_into_a_link_behind_all_others() -> None:
     cluster = Cluster()
-    leader, follower = cluster.elect(), cluster.followers[0]
+    leader = cluster.elect()
+    follower = cluster.followers[0]
     follower.put(b"before")
     follower.put(b"k", bytes(VALUE_BYTES))
     cluster.advance(100)

@@ -63,7 +63,8 @@ def test_no_leader_shortens_a_lease_and_none_keeps_it_for_ever(seed: int) -> Non
             cluster.kill(dead)
             changes += 1
         if cluster.now_ms >= renews_at_ms and any(map(_leads, cluster.living)):
-            renewed_ms, renews_at_ms = cluster.now_ms, float("inf")
+            renewed_ms = cluster.now_ms
+            renews_at_ms = float("inf")
             if isinstance(ask(cluster, cluster.leader, encode_keep_alive(7), "renewed"), LeaseResult):
                 granted_ms = renewed_ms
         keep_house(cluster)

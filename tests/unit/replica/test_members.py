@@ -85,7 +85,8 @@ def test_a_voter_is_removed(through_the_leader: bool) -> None:
 
 def test_it_is_not_answered_before_the_joint_membership_is_left() -> None:
     cluster = elected()
-    leader, gone = cluster.leader, cluster.followers[1]
+    leader = cluster.leader
+    gone = cluster.followers[1]
     request(cluster, leader, RemoveMember(gone.name))
     leader.turn()
     joint = leader.replica.node.membership_index
@@ -157,7 +158,8 @@ def test_a_cluster_grows_and_shrinks_while_clients_write() -> None:
 
 def test_a_learner_is_added_and_promoted_on_request() -> None:
     cluster = elected()
-    asked, server = cluster.followers[0], cluster.join("n4")
+    asked = cluster.followers[0]
+    server = cluster.join("n4")
     request(cluster, asked, AddLearner(N4, "n4:1", promote=False))
     cluster.advance(1000)
     assert asked.answers.pop("request")
@@ -257,7 +259,8 @@ def test_the_second_waits_for_the_first() -> None:
 def test_one_that_never_gets_its_turn_is_not_applied() -> None:
     """Behind a change that can't be decided."""
     cluster = elected()
-    leader, followers = cluster.leader, cluster.followers
+    leader = cluster.leader
+    followers = cluster.followers
     cluster.drop = {AppendEntries}
     leader.replica.change_members(UpdateAddress(N1, "x:1"), False, "first", cluster.now_ms + 1000)
     leader.replica.change_members(UpdateAddress(N2, "x:1"), False, "request", cluster.now_ms + 1000)
@@ -285,7 +288,8 @@ def test_a_lost_message_is_made_up_for(lost: type[ChangeMembers | ChangeMembersR
 
 def test_what_an_old_leader_took_and_lost_is_asked_of_the_next() -> None:
     cluster = elected()
-    old, asked = cluster.leader, cluster.followers[0]
+    old = cluster.leader
+    asked = cluster.followers[0]
     cluster.drop = {AppendEntries}
     request(cluster, asked, UpdateAddress(N1, "x:1"))
     cluster.advance(20)

@@ -14,7 +14,9 @@ from tests.support.state_machine.encoded import (
     encode_tick,
 )
 
-KEYS, TTL_MS, SLICE_MS = 300, 1_000, 10
+KEYS = 300
+TTL_MS = 1_000
+SLICE_MS = 10
 
 
 def deleting() -> Cluster:
@@ -24,7 +26,8 @@ def deleting() -> Cluster:
     ask(cluster.leader, "grant", encode_grant(TTL_MS, 7))
     cluster.advance(50)
     for server in cluster.living:
-        server.machine.store.rows_per_slice, server.stops_after_a_slice = 1, True
+        server.machine.store.rows_per_slice = 1
+        server.stops_after_a_slice = True
     ask(cluster.leader, "delete", encode_delete_range(b"k", b"l"), 60_000)
     cluster.advance(100, SLICE_MS)
     assert all(server.replica.has_partly_applied_entry for server in cluster.living)
@@ -33,7 +36,9 @@ def deleting() -> Cluster:
 
 def test_it_costs_no_election_and_no_lease() -> None:
     cluster = deleting()
-    leader, term, began_ms = cluster.leader, cluster.leader.replica.node.current_term, cluster.now_ms
+    leader = cluster.leader
+    term = cluster.leader.replica.node.current_term
+    began_ms = cluster.now_ms
     while "delete" not in leader.answers:
         cluster.advance(SLICE_MS, SLICE_MS)
     assert cluster.now_ms - began_ms > 2 * TTL_MS

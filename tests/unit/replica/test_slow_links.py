@@ -14,7 +14,8 @@ MIB = 1 << 20
 
 def write_on(cluster: SlowCluster, server: Server, value: bytes, *, for_ms: float) -> int:
     """A client that puts ``value`` again and again, and gives each attempt 5 s. Returns the successes."""
-    done, number = 0, 0
+    done = 0
+    number = 0
     end_ms = cluster.now_ms + for_ms
     while cluster.now_ms < end_ms:
         number += 1

@@ -30,7 +30,8 @@ def test_a_snapshot_that_comes_without_its_bytes_is_not_installed() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     follower = next(server for server in cluster.living if server is not leader)
-    term, before = leader.replica.node.current_term, follower.replica.node.log.last_index
+    term = leader.replica.node.current_term
+    before = follower.replica.node.log.last_index
     message = InstallSnapshot(SnapshotMeta(Index(100), term, 5), cluster.membership)
     follower.replica.step(Envelope(leader.name, follower.name, term, message))
     assert follower.replica.take_ready().installed_snapshot is None
@@ -128,7 +129,8 @@ def test_only_the_snapshot_that_came_is_installed() -> None:
     _, leader, behind = elected_with_one_behind()
     meta, chunks = leader.snapshot
     restoring = feed(behind.replica.create_snapshot_restorer(), chunks)
-    term, membership = leader.replica.node.current_term, behind.cluster.membership
+    term = leader.replica.node.current_term
+    membership = behind.cluster.membership
     behind.replica.install_snapshot(leader.name, term, meta, membership, restoring)
     ready = behind.replica.take_ready()
     assert ready.installed_snapshot == meta
@@ -141,7 +143,8 @@ def test_only_the_snapshot_that_came_is_installed() -> None:
 def test_another_one_that_comes_in_the_same_turn_does_not_take_its_place() -> None:
     _, leader, behind = elected_with_one_behind()
     meta, chunks = leader.snapshot
-    term, members = leader.replica.node.current_term, leader.replica.node.membership
+    term = leader.replica.node.current_term
+    members = leader.replica.node.membership
     behind.replica.install_snapshot(
         leader.name, term, meta, members, feed(behind.replica.create_snapshot_restorer(), chunks)
     )

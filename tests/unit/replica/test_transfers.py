@@ -34,7 +34,8 @@ def failure(server: Server, kind: type[Exception], outcome: Outcome) -> str:
 
 def test_the_leader_is_asked() -> None:
     cluster = elected()
-    old, new = cluster.leader, cluster.followers[1]
+    old = cluster.leader
+    new = cluster.followers[1]
     request(cluster, old, new.name)
     cluster.settle()
     assert old.answer("request") == (new.name, 2)
@@ -88,7 +89,8 @@ def test_alone_there_is_nobody() -> None:
 
 def test_writes_wait_and_the_next_leader_decides_them_once() -> None:
     cluster = elected()
-    old, new = cluster.leader, cluster.followers[0]
+    old = cluster.leader
+    new = cluster.followers[0]
     cluster.drop = {TimeoutNow}
     request(cluster, old, new.name)
     cluster.settle()
@@ -107,7 +109,8 @@ def test_writes_wait_and_the_next_leader_decides_them_once() -> None:
 
 def test_reads_wait_for_the_next_leader_too() -> None:
     cluster = elected()
-    old, new = cluster.leader, cluster.followers[0]
+    old = cluster.leader
+    new = cluster.followers[0]
     request(cluster, old, new.name)
     for server in cluster.living:
         server.barrier("read")
@@ -118,7 +121,8 @@ def test_reads_wait_for_the_next_leader_too() -> None:
 
 def test_a_target_that_cannot_is_given_up_and_writes_go_on() -> None:
     cluster = elected()
-    old, target = cluster.leader, cluster.followers[0]
+    old = cluster.leader
+    target = cluster.followers[0]
     cluster.cut.add(target.name)
     old.put(b"before")
     cluster.settle()

@@ -17,7 +17,9 @@ from tests.support.state_machine.encoded import encode_puts
 
 def note_turns(server: Server) -> list[int]:
     """How many entries each turn applies, from now on."""
-    replica, apply, taken = server.replica, server.replica.apply, []
+    replica = server.replica
+    apply = server.replica.apply
+    taken = []
 
     def noting(ready: Ready) -> list[Completion]:
         before = replica.last_applied
@@ -65,7 +67,8 @@ def test_large_costly_commands_are_not_written_to_the_log_again_and_again() -> N
 
 def test_a_small_command_does_not_wait_for_all_large_costly_ones() -> None:
     cluster = upgraded()
-    follower, command = cluster.followers[0], encode_puts((b"%d" % key, bytes(64)) for key in range(500))
+    follower = cluster.followers[0]
+    command = encode_puts((b"%d" % key, bytes(64)) for key in range(500))
     ask(follower, "first", command)
     cluster.advance(20)
     before = follower.machine.store.revision

@@ -103,7 +103,8 @@ async def test_every_key_works(nodes: list[Node], client: AsyncClient) -> None:
     await check_operations(client)
     await check_permissions(nodes[0], client)
     await check_history(client)
-    database, never = nodes[-1].database, float("inf")
+    database = nodes[-1].database
+    never = float("inf")
     assert (await database.get(b"\0", deadline=never)).value == b"\0"
     granted = await database.grant_lease(TTL_S * 1000, key=b"\0", deadline=never)
     await client.put(b"\0", "", lease=granted.lease)
@@ -116,7 +117,8 @@ async def check_lists(client: AsyncClient) -> None:
         expected = {key for key in KEYS if key.startswith(prefix)}
         if delimiter:
             expected = {prefix + b"".join(key[len(prefix) :].partition(delimiter)[:2]) for key in expected}
-        found, cursor = [], None
+        found = []
+        cursor = None
         while cursor or not found:
             page = await client.page(
                 prefix=prefix,
@@ -139,7 +141,8 @@ async def check_operations(client: AsyncClient) -> None:
     assert (await client.put(bytes(4096), "")).document["key"] == "\0" * 4096
     with pytest.raises(TooLarge, match="1 byte over the limit"):
         await client.put(bytes(4097), "")
-    prefix, key = "\0{t}/", "\0{t}/a"
+    prefix = "\0{t}/"
+    key = "\0{t}/a"
     lease = (await client.grant(TTL_S, key=key)).lease
     async with client.watch(prefix=prefix) as watch, aclosing(aiter(watch)) as events:
         await client.put(key, "", lease=lease)

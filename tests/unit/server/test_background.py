@@ -28,7 +28,8 @@ class Work:
         self.called_s: list[float] = []
         self.failures: dict[str, int] = {}
         self.fatal: list[InvariantViolation] = []
-        self._errors, self._after_ms = list(errors), after_ms
+        self._errors = list(errors)
+        self._after_ms = after_ms
         self.tasks = BackgroundTaskSupervisor(self.failures, self.fatal.append)
         self.tasks.start("work", self._run)
 
@@ -56,7 +57,8 @@ async def test_a_task_that_fails_is_logged_counted_and_restarted(error: BaseExce
 
 
 async def test_the_backoff_grows_only_while_a_task_fails_at_once() -> None:
-    at_once, seldom = Work(*[KeyError()] * 8), Work(*[KeyError()] * 3, after_ms=10_000)
+    at_once = Work(*[KeyError()] * 8)
+    seldom = Work(*[KeyError()] * 3, after_ms=10_000)
     await advance(60_000)
     assert at_once.intervals_s == [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5, 5]
     assert seldom.intervals_s == [10.1] * 3
@@ -74,7 +76,8 @@ async def test_a_stopped_task_is_not_restarted(stop_ms: int) -> None:
 async def test_a_node_restarts_its_tasks_and_has_a_metric(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    errors, restarted = [TypeError("a bug")], asyncio.Event()
+    errors = [TypeError("a bug")]
+    restarted = asyncio.Event()
 
     async def run(*_: object) -> None:
         if errors:

@@ -39,7 +39,8 @@ async def test_it_says_which_entry_it_covers_last(tmp_path: Path) -> None:
     """With what the log holds after that entry it becomes the machine that the node has now."""
     async with lone(tmp_path) as node:
         await node.fill(1, 20)
-        taken, applied = backup(node), node.replica.last_applied
+        taken = backup(node)
+        applied = node.replica.last_applied
         await node.fill(11, 40)
         summary, machine = read_back(taken)
         log = node.replica.node.log
@@ -107,7 +108,8 @@ async def test_the_log_comes_in_parts_until_it_is_compacted(
         monkeypatch.setattr(node.machine, "wall_clock", lambda: 500)
         for key in "abcde":
             await node.put(key)
-        log, last = node.replica.node.log, node.replica.last_applied
+        log = node.replica.node.log
+        last = node.replica.last_applied
         part, rest, none = (
             read_log_excerpt(node.replica, node.machine, Index(last - n), 900) for n in (5, 2, 0)
         )

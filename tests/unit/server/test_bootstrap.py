@@ -129,7 +129,8 @@ async def test_an_initial_member_that_is_stopped_when_it_hears_of_the_cluster_st
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     n1, n2, n3 = machines()
-    answer, stopped = n2.answer, []
+    answer = n2.answer
+    stopped = []
 
     def answer_and_stop(question: bytes) -> bytes | None:
         if isinstance(decode_bootstrap_message(question), InitialClusterState):
@@ -200,7 +201,8 @@ async def test_restored_initial_members_must_have_the_same_data() -> None:
 
 async def test_initial_members_with_other_lists_don_t_create_a_cluster() -> None:
     network: dict[str, Machine] = {}
-    n1, n2 = Machine("n1", network, ("n1", "n2")), Machine("n2", network, ("n1", "n2", "n3"))
+    n1 = Machine("n1", network, ("n1", "n2"))
+    n2 = Machine("n2", network, ("n1", "n2", "n3"))
     n3 = Machine("n3", network)
     for each in (n1, n2, n3):
         each.start()

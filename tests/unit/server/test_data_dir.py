@@ -69,7 +69,8 @@ async def test_a_program_may_change_its_working_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (planned,) = configs(tmp_path, 1)
-    listen, peer = str(planned.listen), str(planned.peer_listen)
+    listen = str(planned.listen)
+    peer = str(planned.peer_listen)
     monkeypatch.chdir(tmp_path)
     async with running(
         node_config("n1", "data", listen=listen, peer_listen=peer, cluster=f"n1={peer}")

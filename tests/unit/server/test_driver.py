@@ -140,7 +140,8 @@ async def test_what_comes_in_one_pass_is_one_turn() -> None:
 
 
 async def test_a_durable_write_that_decides_nothing_costs_no_turn() -> None:
-    follower, leader = Rig("n1", "n2", "n3"), Rig("n1", "n2", "n3")
+    follower = Rig("n1", "n2", "n3")
+    leader = Rig("n1", "n2", "n3")
     await follower.hear("n2", append(1, 3))
     before = follower.replica.turns
     await follower.complete()

@@ -155,7 +155,9 @@ async def test_a_leader_that_stood_still_hears_its_followers_before_it_steps_dow
 
 async def test_a_timer_that_is_early_does_not_spin() -> None:
     """uvloop rounds timers to milliseconds, so it runs those of less than half a millisecond at once."""
-    loop, timers, most = asyncio.get_running_loop(), itertools.count(), 100
+    loop = asyncio.get_running_loop()
+    timers = itertools.count()
+    most = 100
     call_at = loop.call_at
 
     def early(when: float, *arguments: Any, **options: Any) -> asyncio.TimerHandle:

@@ -38,7 +38,8 @@ def test_only_this_machine_can_use_it() -> None:
 
 
 def test_only_the_port_for_grpc_is_exposed() -> None:
-    local, me = Address("127.0.0.1", 8001), NodeId("n1")
+    local = Address("127.0.0.1", 8001)
+    me = NodeId("n1")
     config = Config(me, Path("data"), local, local, {me: local}, grpc_listen=Address("10.0.0.1", 2379))
     with capture_logs() as lines:
         warn_if_exposed(config, requires_credentials=False)

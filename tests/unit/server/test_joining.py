@@ -97,7 +97,8 @@ async def test_initial_members_create_a_cluster_over_their_ports_and_say_what_th
 ) -> None:
     ports = reserve_ports(4)
     cluster = parse_cluster_members(f"n1=127.0.0.1:{ports[0]},n2=127.0.0.1:{ports[1]}")
-    files, waiting = OsFileSystem(), asyncio.Event()
+    files = OsFileSystem()
+    waiting = asyncio.Event()
 
     def initial_member(node: str, number: int) -> asyncio.Task[NodeIdentity]:
         directory = tmp_path / node

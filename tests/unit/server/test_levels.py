@@ -12,7 +12,8 @@ from raftkv.server.monitors import housekeeping
 from raftkv.server.monitors.housekeeping import build_version_report, common_feature_level
 from raftkv.state_machine.commands import features as kv_levels
 
-N2, N3 = NodeId("n2"), NodeId("n3")
+N2 = NodeId("n2")
+N3 = NodeId("n3")
 
 
 def view(node: NodeId, status: dict[str, Any] | None, *, connected: bool = True) -> PeerView:

@@ -66,11 +66,13 @@ def test_slow_progress_is_progress() -> None:
 def test_a_follower_believes_only_its_leader_in_this_term() -> None:
     cluster = Cluster()
     leader, (follower, other) = cluster.elect(), cluster.followers
-    term, view = follower.replica.node.current_term, SimpleNamespace()
+    term = follower.replica.node.current_term
+    view = SimpleNamespace()
     network = SimpleNamespace(get_peer_views=lambda: [view])
     monitor = StuckLogMonitor(cast(Any, SimpleNamespace(replica=follower.replica, network=network)))
     for sender, of_term, is_stuck in ((leader, term, True), (leader, term - 1, False), (other, term, False)):
-        view.node, view.status = sender.name, {"log_stuck": True, "term": of_term}
+        view.node = sender.name
+        view.status = {"log_stuck": True, "term": of_term}
         assert monitor.is_stuck is is_stuck
 
 
@@ -78,7 +80,8 @@ async def test_no_node_is_ready_while_the_log_is_stuck(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The followers don't even get the entry."""
-    send, lost = PeerNetwork.send, list[type]()
+    send = PeerNetwork.send
+    lost = list[type]()
 
     def send_some(network: PeerNetwork, envelopes: Sequence[Envelope]) -> None:
         send(network, [each for each in envelopes if type(each.message) not in lost])

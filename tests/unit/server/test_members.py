@@ -37,8 +37,11 @@ from tests.support.logs import capture_logs
 from tests.support.server.lone import lone
 from tests.support.virtual_time import advance, after, settle
 
-N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
-DISK, START = "0123456789abcdef", "fedcba9876543210"
+N1 = NodeId("n1")
+N2 = NodeId("n2")
+N3 = NodeId("n3")
+DISK = "0123456789abcdef"
+START = "fedcba9876543210"
 RUN = Incarnation(DISK, 3, START)
 AT = {"n1": "a:1", "n2": "b:2", "n3": "c:3"}
 THREE = Membership.from_voters("n1", "n2", "n3", addresses=AT)
@@ -275,7 +278,8 @@ async def test_a_dead_member_does_not_seem_to_have_lost_its_log() -> None:
 async def test_what_there_is_to_tell() -> None:
     membership = Membership((N1, N2), (N1, N3), (Learner(NodeId("n4"), True, N2),), ((N1, "a:1"),))
     process = Process(membership)
-    process.node.commit_index, process.node.leader = Index(9), N1
+    process.node.commit_index = Index(9)
+    process.node.leader = N1
     peers = [
         PeerView(N2, "b:2", True, None, {"last_index": 9}, 100.0),
         PeerView(N3, "c:3", True, None, {"last_index": "many"}, 3000.0),

@@ -85,7 +85,8 @@ def test_a_small_node_buffers_less(tmp_path: Path) -> None:
 @pytest.mark.parametrize("ttl_ms", [0, 60_000])
 def test_tiny_keys_take_no_more_memory_than_is_counted(ttl_ms: int) -> None:
     driven = Driven()
-    store, leases = driven.machine.store, driven.machine.leases
+    store = driven.machine.store
+    leases = driven.machine.leases
     tracemalloc.start()
     try:
         for first in range(0, 3_000, 100):
@@ -107,7 +108,8 @@ def test_tiny_keys_take_no_more_memory_than_is_counted(ttl_ms: int) -> None:
 
 
 def test_a_restored_store_shares_its_rows_with_the_history() -> None:
-    driven, machine = Driven(), KvMachine()
+    driven = Driven()
+    machine = KvMachine()
     driven.do(encode_put(b"k", b"value"))
     restoring = machine.create_restorer()
     for chunk in driven.machine.export():
@@ -136,7 +138,8 @@ async def test_the_option_overrides_the_default(tmp_path: Path, quota_bytes: int
 async def test_the_history_keeps_to_its_part(tmp_path: Path) -> None:
     async with lone(tmp_path) as node:
         await node.fill(1, 10, 300_000)
-        housekeeping, history = LeaderHousekeeper(node.core), node.machine.store.history
+        housekeeping = LeaderHousekeeper(node.core)
+        history = node.machine.store.history
         MemoryMonitor(
             replace(node.core, memory_bytes=96 * MIB, network=NO_PEERS), node.snapshots, housekeeping
         ).update_limits()

@@ -20,7 +20,9 @@ from raftkv.server.monitors.rejection import NodeRejectionMonitor
 from raftkv.transport.hello import CloseCode
 from tests.support.virtual_time import advance
 
-N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
+N1 = NodeId("n1")
+N2 = NodeId("n2")
+N3 = NodeId("n3")
 WRONG_DATA = (CloseCode.DATA_DIR_CONFLICT, "older copy")
 
 
@@ -96,7 +98,8 @@ async def test_a_later_committed_list_without_it_is_evidence() -> None:
     assert (process.removed, process.failures) == (1, [])
 
 
-WITH, WITHOUT = Membership.from_voters("n1", "n2", "n3"), Membership.from_voters("n2", "n3")
+WITH = Membership.from_voters("n1", "n2", "n3")
+WITHOUT = Membership.from_voters("n2", "n3")
 NAMESAKE = Membership(WITH.voters, incarnations=((N1, Incarnation("lost", 1, "x")),))
 
 

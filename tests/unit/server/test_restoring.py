@@ -34,7 +34,8 @@ class GrowingBackup:
     def __init__(self, directory: Path) -> None:
         self.reads = 0
         self.is_lost = False
-        self._directory, self._moments = directory, count(1)
+        self._directory = directory
+        self._moments = count(1)
 
     async def read(self, config: Config, directory: Path, moment: str) -> str:
         self.reads += 1

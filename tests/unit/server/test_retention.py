@@ -15,7 +15,8 @@ from tests.support.logs import capture_logs
 from tests.support.server.lone import Lone, lone
 from tests.support.waiting import until
 
-N2, N3 = NodeId("n2"), NodeId("n3")
+N2 = NodeId("n2")
+N3 = NodeId("n3")
 
 
 def behind(node: Lone, **members: int) -> None:
@@ -24,7 +25,8 @@ def behind(node: Lone, **members: int) -> None:
         NodeId(name): Progress(Index(index + 1), 0.0, has_responded=True, match_index=Index(index))
         for name, index in members.items()
     }
-    role, needed_after = leader(**progress), node.snapshots.log_retention.refresh_retention_indexes
+    role = leader(**progress)
+    needed_after = node.snapshots.log_retention.refresh_retention_indexes
     pytest.MonkeyPatch().setattr(
         node.snapshots.log_retention, "refresh_retention_indexes", lambda _, begin: needed_after(role, begin)
     )

@@ -15,7 +15,8 @@ from tests.support.server.lone import config_of
 
 def test_it_remembers_its_own_starts(tmp_path: Path) -> None:
     """It forgot those before the removed member's last start, and was rejected (seed 708255)."""
-    files, config = OsFileSystem(), config_of(tmp_path)
+    files = OsFileSystem()
+    config = config_of(tmp_path)
     former = replace(
         Membership.from_voters("n1"), incarnations=((config.node_id, Incarnation("a" * 16, 7, "b" * 16)),)
     )

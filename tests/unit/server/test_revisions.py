@@ -42,7 +42,8 @@ async def test_what_is_there_is_not_waited_for() -> None:
 
 async def test_each_waits_for_its_own_revision() -> None:
     machine = Machine()
-    later, sooner = machine.ask(9), machine.ask(7)
+    later = machine.ask(9)
+    sooner = machine.ask(7)
     await settle()
     await machine.turn(6)
     assert (sooner.done(), later.done()) == (False, False)
@@ -101,7 +102,8 @@ async def test_a_read_stops_waiting_when_its_shard_leaves(tmp_path: Path) -> Non
     """Its revision is one of the shard's new group, and this node has only now learned of the move."""
     (config,) = configs(tmp_path, 1)
     async with Node(config) as node:
-        database, own = node._started_runtime.database, node._started_runtime.database.shard_admin.rpc_handler
+        database = node._started_runtime.database
+        own = node._started_runtime.database.shard_admin.rpc_handler
         await own.call("steps", "home", [encode(steps.BeginSharding("g1", []))], deadline=after(60_000))
         fresh = Consistency("stale", min_revision=1_000)
         reading = asyncio.create_task(database.get(b"k", deadline=after(20_000), consistency=fresh))

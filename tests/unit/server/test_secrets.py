@@ -36,7 +36,8 @@ async def rotate(node: Node, file: Path, *tokens: str) -> None:
 
 async def statuses(http: aiohttp.ClientSession, token: str) -> set[int]:
     """Of each way to send it. The node has remembered the repeated ones."""
-    bearer, found = {"Authorization": f"Bearer {token}"}, set()
+    bearer = {"Authorization": f"Bearer {token}"}
+    found = set()
     for path in ("/v1/kv/k", "/v1/kv/k", "/v1/users"):
         async with http.get(path, headers=bearer) as response:
             found.add(response.status)
@@ -74,7 +75,8 @@ async def test_a_waiter_keeps_its_place_while_its_token_is_replaced(tmp_path: Pa
     config, file = with_token(tmp_path)
     async with running(config) as node, node.client(learn=False) as client:
         places = partial(node._started_runtime.database.locks.get_entries, LockId(LOCK, b"job"))
-        first, second = client.lock("job", ttl=3600), client.lock("job", ttl=3600)
+        first = client.lock("job", ttl=3600)
+        second = client.lock("job", ttl=3600)
         await first.acquire()
         waiting = asyncio.create_task(second.acquire())
         await until(
@@ -90,7 +92,8 @@ async def test_a_waiter_keeps_its_place_while_its_token_is_replaced(tmp_path: Pa
 
 async def test_a_file_that_is_being_written_is_not_loaded(tmp_path: Path) -> None:
     config, file = with_token(tmp_path)
-    secrets, before = NodeSecrets(config), file.stat()
+    secrets = NodeSecrets(config)
+    before = file.stat()
     (tokens,) = secrets.reloaders
     with capture_logs() as lines:
         for content, looks in (("", 3), (NEW[:30], 1), (NEW[:40], 1), (f"{NEW}\nshort", 3)):

@@ -21,7 +21,8 @@ from tests.support.server.in_memory import MemoryWorker
 from tests.support.server.lone import Lone, lone
 from tests.support.waiting import until
 
-N2, N3 = NodeId("n2"), NodeId("n3")
+N2 = NodeId("n2")
+N3 = NodeId("n3")
 ENOUGH = 1 << 30
 
 
@@ -70,7 +71,8 @@ async def leader(
         await node.snapshots.take_snapshot()
         ended: list[NodeId] = []
         driver = cast(Any, SimpleNamespace(on_snapshot_send_done=ended.append))
-        wire, reader = Wire(), MemoryWorker()
+        wire = Wire()
+        reader = MemoryWorker()
         config = replace(node.core.config, snapshot_send_bytes_per_s=bytes_per_s)
         core = replace(node.core, config=config, driver=driver, network=cast(Any, wire))
         sender = SnapshotSender(core, node.snapshots, reader)

@@ -118,7 +118,8 @@ def joint_views(**states: str) -> list[PeerView]:
 
 @pytest.mark.parametrize(("first", "second"), [("n2", "n3"), ("n4", "n5")])
 def test_a_joint_membership_needs_space_in_each_half(first: str, second: str) -> None:
-    me, own = NodeId("n1"), LocalDiskSpace(100)
+    me = NodeId("n1")
+    own = LocalDiskSpace(100)
     both = assess_cluster_space(JOINT, me, own, joint_views(**{first: "waits", second: "waits"}))
     assert (both.free_bytes, both.write_rejection_reason) == (0, "")
     assert f"full disk of {first} and {second}" in both.disk_full_reason
@@ -160,7 +161,8 @@ def watched(node: Lone, looks: list[bool]) -> DiskSpaceMonitor:
 async def test_the_log_takes_the_room_of_a_snapshot_while_the_membership_is_joint(
     tmp_path: Path, is_joint: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    files, limits = Volume(), list[float]()
+    files = Volume()
+    limits = list[float]()
     async with lone(tmp_path, files) as node:
         await node.fill(1, 100, value_bytes=1_000)
         follower = SimpleNamespace(
@@ -186,7 +188,8 @@ async def look(space: DiskSpaceMonitor) -> None:
 
 
 async def test_a_node_that_is_short_of_space_keeps_as_little_as_it_can(tmp_path: Path) -> None:
-    files, looks = Volume(), list[bool]()
+    files = Volume()
+    looks = list[bool]()
     async with lone(tmp_path, files, snapshot_margin_bytes=100_000) as node:
         space = watched(node, looks)
         for first in (1, 201):
@@ -229,7 +232,8 @@ async def test_a_snapshot_that_found_no_room_is_tried_again_when_it_would_be_sma
         for number in range(1, 201):
             await node.driver.propose(encode_delete(b"key%05d" % number), after(5_000))
         await node.driver.propose(encode_compact(node.machine.store.revision), after(5_000))
-        files.free_bytes, files.is_full = 0, True
+        files.free_bytes = 0
+        files.is_full = True
         await look(space)
         assert len(files.begun) == 1
         await look(space)

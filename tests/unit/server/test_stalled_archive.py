@@ -70,7 +70,8 @@ async def test_a_long_write_is_waited_for_up_to_a_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, action: Action, is_disk_slow: bool, write_s: int
 ) -> None:
     async with running(configs(tmp_path, 1)[0]) as node:
-        archive, thread = archive_of(node), thread_of(node)
+        archive = archive_of(node)
+        thread = thread_of(node)
         if is_disk_slow:
             monkeypatch.setattr(
                 MemoryDisk, "statistics", lambda _: WalWriterStatistics(last_fsync_duration_s=2.0)

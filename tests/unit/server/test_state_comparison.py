@@ -17,7 +17,9 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store import history
 from tests.support.state_machine.encoded import encode_put
 
-N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
+N1 = NodeId("n1")
+N2 = NodeId("n2")
+N3 = NodeId("n3")
 
 
 class Compared:
@@ -135,7 +137,8 @@ def test_a_report_may_be_anything(status: dict[str, Any]) -> None:
 def test_busy_nodes_meet_at_marks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Seen at different revisions, always: their last full blocks end at the same."""
     monkeypatch.setattr(history, "BLOCK_BYTES", 300)
-    compared, wrong = Compared("n1", "n2"), Compared("n2", "n1")
+    compared = Compared("n1", "n2")
+    wrong = Compared("n2", "n1")
     for number in range(10):
         compared.put(b"%d" % number)
         wrong.put(b"%d" % (number or 99))

@@ -18,7 +18,8 @@ from raftkv.sim.world.network import SimNetwork
 from raftkv.sim.world.plan import NetworkPlan
 from raftkv.sim.world.world import SimWorld
 
-N1, N2 = NodeId("n1"), NodeId("n2")
+N1 = NodeId("n1")
+N2 = NodeId("n2")
 DIRECTORY = Path("/data")
 
 

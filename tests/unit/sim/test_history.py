@@ -31,7 +31,8 @@ from raftkv.state_machine.commands.operations import Put
 from tests.support.scale import scaled
 
 KEY = b"color"
-RED, BLUE = ObservedVersion(1, b"red"), ObservedVersion(2, b"blue")
+RED = ObservedVersion(1, b"red")
+BLUE = ObservedVersion(2, b"blue")
 
 
 @pytest.fixture
@@ -147,7 +148,9 @@ class GroupRemoved(HistorySimulation):
         self._is_set_back_first = is_set_back_first
 
     async def run_scenario(self) -> None:
-        home, operators, server = self.groups[0], self.operators, self.clusters.list_member_servers()[0]
+        home = self.groups[0]
+        operators = self.operators
+        server = self.clusters.list_member_servers()[0]
         set_back = partial(home.faults.history.set_clock_skew, [server], -3_600_000.0)
         await asyncio.sleep(0.5)
         before = (await self.clients.fetch_and_check_diff(server, LONG_LIVED_SELECTOR, RelativeTime(1))).until

@@ -34,7 +34,8 @@ def test_a_seed_without_spares_is_as_it_was_drawn() -> None:
 
 
 def test_what_is_committed_last_counts() -> None:
-    one, other = Membership.from_voters("n1"), Membership.from_voters("n1", "n2")
+    one = Membership.from_voters("n1")
+    other = Membership.from_voters("n1", "n2")
     log = [
         Entry(Index(1), Term(1), EntryKind.CONFIG, 0, encode_membership(one)),
         Entry(Index(2), Term(1), EntryKind.CONFIG, 0, encode_membership(other)),
@@ -46,7 +47,8 @@ def test_what_is_committed_last_counts() -> None:
 
 
 def test_every_change_is_drawn() -> None:
-    random, names = Random(1), [NodeId("n1"), NodeId("n2")]
+    random = Random(1)
+    names = [NodeId("n1"), NodeId("n2")]
     drawn = {type(draw_membership_change(random, names)).__name__ for _ in range(100)}
     assert drawn == {"AddLearner", "PromoteLearner", "RemoveMember", "UpdateAddress"}
 

@@ -83,7 +83,9 @@ STEPS = (  # (cluster time, command): each changes something
 
 def played(steps: int) -> tuple[ReferenceModelChecker, KvMachine]:
     """A reference that knows all of ``STEPS``, and a machine that has done the first of them."""
-    reference, whole, machine = ReferenceModelChecker(), KvMachine(), KvMachine()
+    reference = ReferenceModelChecker()
+    whole = KvMachine()
+    machine = KvMachine()
     for position, (time_ms, command) in enumerate(STEPS):
         data = whole.encode_batch(BatchId("n1", 1, position + 1, position + 1), [command])
         reference.check_and_record_batch_results(position, time_ms, data, whole.apply(time_ms, data))
@@ -145,7 +147,8 @@ COSTLY = [
 @pytest.mark.parametrize("together", [1, 3, len(COSTLY)])
 def test_it_knows_what_commands_cost(work_limit: int, together: int) -> None:
     """... to the step, by themselves and with others in their entry."""
-    reference, machine = ReferenceModelChecker(), KvMachine()
+    reference = ReferenceModelChecker()
+    machine = KvMachine()
     beginning = [encode_level(FEATURE_LEVEL), encode_grant(1000, 7)]
     entries = [[each] for each in beginning]
     entries += [COSTLY[at : at + together] for at in range(0, len(COSTLY), together)]
@@ -164,7 +167,8 @@ def test_a_change_that_differs_is_seen_at_once() -> None:
 
 
 def test_time_that_goes_back_is_seen() -> None:
-    reference, machine = ReferenceModelChecker(), KvMachine()
+    reference = ReferenceModelChecker()
+    machine = KvMachine()
     first, second = (
         machine.encode_batch(BatchId("n1", 1, seq, seq), [encode_delete(b"k")]) for seq in (1, 2)
     )

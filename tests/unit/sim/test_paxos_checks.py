@@ -8,7 +8,9 @@ from raftkv.consensus.types import Entry, EntryKind, Index, InvariantViolation, 
 from raftkv.sim.checks.paxos_checks import PaxosChecker
 from raftkv.sim.world.world import SimWorld
 
-A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
+A = NodeId("a")
+B = NodeId("b")
+C = NodeId("c")
 VOTERS = [(A, B, C)]
 
 
@@ -16,7 +18,9 @@ def entry(index: int, term: int) -> Entry:
     return Entry(Index(index), Term(term), EntryKind.NOOP, 0, b"")
 
 
-OF_TERM_2, OF_TERM_3, OF_TERM_4 = entry(1, 2), entry(1, 3), entry(2, 4)
+OF_TERM_2 = entry(1, 2)
+OF_TERM_3 = entry(1, 3)
+OF_TERM_4 = entry(2, 4)
 
 
 @pytest.fixture

@@ -17,7 +17,8 @@ SEEDS = 5
 
 @pytest.mark.deep
 def test_no_seed_fails_and_every_situation_occurs() -> None:
-    probes, outcomes = Counter[str](), Counter[str]()
+    probes = Counter[str]()
+    outcomes = Counter[str]()
     for seed in count():
         if seed >= max(SEEDS, scaled(4)) and all(probes[name] for name in PROBES):
             break

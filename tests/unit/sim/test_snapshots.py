@@ -32,7 +32,8 @@ from raftkv.storage.snapshot_files import SnapshotStore
 from tests.support.state_machine.encoded import encode_delete, encode_put
 
 DIRECTORY = Path("/data")
-N1, N2 = NodeId("n1"), NodeId("n2")
+N1 = NodeId("n1")
+N2 = NodeId("n2")
 
 
 def meta(index: int, term: int = 1) -> SnapshotMeta:
@@ -57,7 +58,9 @@ BATCHES = (
 
 def played(batches: int) -> tuple[ReferenceModelChecker, KvMachine]:
     """A reference that knows all of ``BATCHES``, and a machine that has applied the first of them."""
-    reference, whole, machine = ReferenceModelChecker(), KvMachine(), KvMachine()
+    reference = ReferenceModelChecker()
+    whole = KvMachine()
+    machine = KvMachine()
     for position, (name, commands) in enumerate(BATCHES):
         data = whole.encode_batch(name, commands)
         reference.check_and_record_batch_results(position, 0, data, whole.apply(0, data))

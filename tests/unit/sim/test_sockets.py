@@ -37,7 +37,8 @@ def connected(faults: SocketFaultRates | None) -> tuple[SimWorld, End, End]:
     world = SimWorld(0)
     sockets = SocketNetwork(world)
     sockets.faults = faults
-    client, server = End(sockets, "client"), End(sockets, "server")
+    client = End(sockets, "client")
+    server = End(sockets, "server")
     sockets.listeners["server"] = server.loop, lambda: server
     client.loop.create_task(client.loop.create_connection(lambda: client, "server"))
     world.run(100.0)

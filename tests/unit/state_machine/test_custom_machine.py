@@ -112,7 +112,8 @@ def test_what_is_applied_while_a_snapshot_is_read_is_not_in_it() -> None:
 
 
 def test_snapshots_with_and_without_a_guest_are_told_apart() -> None:
-    host, plain = Host(Words()), KvMachine()
+    host = Host(Words())
+    plain = KvMachine()
     host.do(encode_put(b"k", b"v"))
     with pytest.raises(ValueError, match="no custom state machine"):
         CompositeMachine(Words()).create_restorer().feed(next(plain.export()))
@@ -165,7 +166,8 @@ def test_restore_that_returns_new_instance_is_an_error() -> None:
 
 
 def test_nothing_is_restored_from_half_a_snapshot() -> None:
-    host, words = Host(Words()), Words()
+    host = Host(Words())
+    words = Words()
     words.words = ["before"]
     host.do(encode_custom(b"one"))
     chunks = list(host.machine.export())

@@ -72,15 +72,15 @@ def damaged(random: Random, value: Any) -> Any:
 @pytest.mark.parametrize("seed", range(20))
 def test_any_command_leaves_a_state_that_can_be_restored(seed: int) -> None:
     """... and a node that was restored continues like the others."""
-    random, driven = Random(seed), Driven()
+    random = Random(seed)
+    driven = Driven()
     driven.do(encoded(part(driven, BeginImport())))
     for _ in range(150):
-        key, lease, now = (
-            random.choice([b"a", b"b"]),
-            random.choice([0, -3, 1 << 62]),
-            driven.machine.store.revision,
-        )
-        put, delete = EtcdPut(key, b"v", lease, with_previous=True), EtcdDelete(key, None, with_previous=True)
+        key = random.choice([b"a", b"b"])
+        lease = random.choice([0, -3, 1 << 62])
+        now = driven.machine.store.revision
+        put = EtcdPut(key, b"v", lease, with_previous=True)
+        delete = EtcdDelete(key, None, with_previous=True)
         query = EtcdRange(b"a", None, 1, now - 1, SortOrder.DESCEND, SortTarget.MOD)
         parts = [
             ImportChanges([change(now + 1, key, lease), (now + 1, b"b", None)]),
@@ -94,7 +94,8 @@ def test_any_command_leaves_a_state_that_can_be_restored(seed: int) -> None:
             EtcdAlarm(1, 1, is_raised=True),
             *[part(driven, random.choice(parts))] * 5,
         ]
-        copy, driven.time_ms = restored(driven.machine), driven.time_ms + 20
+        copy = restored(driven.machine)
+        driven.time_ms = driven.time_ms + 20
         command = msgpack.unpackb(encoded(random.choice(operations)))
         result = driven.do(msgpack.packb(damaged(random, command)))
         assert copy.apply(*driven.log[-1]).results == [result]
@@ -150,10 +151,12 @@ def test_the_history_begins_when_an_import_ends(monkeypatch: pytest.MonkeyPatch)
 def test_an_imported_history_may_be_longer_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "MAX_CHANGES", 20)
     monkeypatch.setattr(history, "BLOCK_BYTES", 500)
-    driven, changes = Driven(), [change(at, b"k") for at in range(2, 202)]
+    driven = Driven()
+    changes = [change(at, b"k") for at in range(2, 202)]
     for content in (BeginImport(), ImportChanges(changes), FollowImport(), FinishImport()):
         driven.do(encoded(part(driven, content)))
-    driven.machine, lengths = restored(driven.machine), []
+    driven.machine = restored(driven.machine)
+    lengths = []
     for _ in range(300):
         driven.do(encode_put(b"k", b""))
         lengths.append(len(driven.machine.store.history))
@@ -206,10 +209,13 @@ def test_the_documented_numbers_of_keys_are_deleted_at_once(
 
 
 def test_only_accounts_change_during_an_import_and_take_no_revision() -> None:
-    driven, user, counter = Driven(), b"\0auth/user/ada", b"\0auth/changes"
+    driven = Driven()
+    user = b"\0auth/user/ada"
+    counter = b"\0auth/changes"
     driven.do(encoded(part(driven, BeginImport())))
     driven.do(encoded(part(driven, ImportChanges([change(2, b"a")]))))
-    lagging, noted = restored(driven.machine), []
+    lagging = restored(driven.machine)
+    noted = []
     hub = WatchHub(lagging.store, lambda work: None)
     hub.set_key_subscription(counter, lambda: noted.append(lagging.store.get(user)))
     for value in (b"1", b"2", b"3"):

@@ -163,7 +163,8 @@ def test_a_retry_is_known_after_credentials_were_turned_on_or_off(key: str, user
 
 
 def test_a_user_is_named_once_and_first() -> None:
-    driven, inner = Driven(), encode_as_user("ada", COUNT)
+    driven = Driven()
+    inner = encode_as_user("ada", COUNT)
     assert isinstance(do(driven, "bob", inner), MalformedResult)
     assert isinstance(driven.do(encode_once("key", b"", inner)), MalformedResult)
     assert isinstance(driven.do(encode_batch_of([inner])), MalformedResult)

@@ -32,7 +32,8 @@ from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
 # Each level that a release has, with a checksum of its commands and their fields. Never change an entry.
 RELEASED_LEVELS = {1: "0d04db56"}
 
-OLD, NEW = Put(b"k", b"v"), Increment(b"k", 1)
+OLD = Put(b"k", b"v")
+NEW = Increment(b"k", 1)
 NESTED = Txn([], [OLD], [Txn([], [OLD, NEW], [])])
 
 

@@ -34,7 +34,8 @@ from tests.support.state_machine.encoded import (
 )
 
 COUNT = encode_txn([], [encode_increment(b"n", 1)], [])
-ONE, OTHER = "0123456789abcdef" * 2, "f" * 32
+ONE = "0123456789abcdef" * 2
+OTHER = "f" * 32
 
 
 def once(driven: Driven, key: str, command: bytes = COUNT) -> Any:
@@ -189,7 +190,8 @@ NUMBERED_WRITES = st.builds(
 @given(st.lists(NUMBERED_WRITES | st.just(encode_put(b"a", b"3")), min_size=6, max_size=16), st.booleans())
 @examples(60)
 def test_writes_in_one_entry_fare_as_they_do_one_by_one(commands: list[bytes], is_small: bool) -> None:
-    together, apart = Driven(), Driven()
+    together = Driven()
+    apart = Driven()
     with pytest.MonkeyPatch.context() as patch:
         if is_small:
             patch.setattr(idempotency_numbers, "MAX_BYTES", 1_500)
@@ -199,21 +201,24 @@ def test_writes_in_one_entry_fare_as_they_do_one_by_one(commands: list[bytes], i
                 "raftkv.state_machine.engine.machine.bulk_execute_sequenced_writes", lambda *_: []
             )
             assert found == [apart.do(each) for each in commands]
-    one, other = together.machine, apart.machine
+    one = together.machine
+    other = apart.machine
     assert one.client_sessions.export_sessions() == other.client_sessions.export_sessions()
     assert one.client_sessions._bytes_by_user.total_usage == other.client_sessions._bytes_by_user.total_usage
     assert list(one.store.changes_since(0)) == list(other.store.changes_since(0))
 
 
 def test_the_new_writes_of_a_client_reach_the_store_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    driven, changes = Driven(), list[Any]()
+    driven = Driven()
+    changes = list[Any]()
     monkeypatch.setattr(driven.machine.store, "on_changes", changes.append)
     driven.do_all([numbered_write("ada", ONE, seq, 9, encode_put(b"k", b"v")) for seq in (1, 2, 3, 4, 3, 5)])
     assert list(map(len, changes)) == [1, 3, 1]
 
 
 def test_a_write_that_a_later_one_of_its_entry_gives_up_is_released() -> None:
-    driven, put = Driven(), encode_put(b"k", b"v")
+    driven = Driven()
+    put = encode_put(b"k", b"v")
     numbers = [(1, 0), (2, 1), (4, 0), (3, 2)]
     found = driven.do_all([numbered_write("", ONE, seq, behind, put) for seq, behind in numbers])
     assert list(map(reason_of, found)) == [None, None, None, RejectionCode.IDEMPOTENCY_KEY_RELEASED]

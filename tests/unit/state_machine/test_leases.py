@@ -48,7 +48,8 @@ def _later(row: Lease, by_ms: int) -> Lease:
     )
 )
 def test_leases_end_as_if_each_were_held_and_resumed(steps: list[tuple[str, int, int]]) -> None:
-    leases, now_ms = _restarted({}), 0
+    leases = _restarted({})
+    now_ms = 0
     expected: dict[int, Lease] = {}
     held: set[int] = set()
     for step, lease, ttl_ms in steps:
@@ -97,7 +98,8 @@ def test_leases_end_as_if_each_were_held_and_resumed(steps: list[tuple[str, int,
 
 def test_rows_are_those_of_the_moment() -> None:
     leases = LeaseTable()
-    first, second = leases.grant(100, 0), leases.grant(100, 0)
+    first = leases.grant(100, 0)
+    second = leases.grant(100, 0)
     rows = leases.iter_snapshot()
     leases.remove(first)
     leases.keep_alive(second, 50)

@@ -15,7 +15,8 @@ _STEPS = st.sampled_from(["put", "put", "delete", "move in", "restart"])
 
 
 def _restarted(store: Store) -> Store:
-    read, restarted = Store(), Store()
+    read = Store()
+    restarted = Store()
     read.revision = store.revision
     for key, row in store.iter_rows(b"", None):
         read.load_sorted_rows([key], [row])
@@ -27,7 +28,8 @@ def _restarted(store: Store) -> Store:
 def test_entries_are_in_the_order_of_their_creation(steps: list[tuple[str, bytes, int, bytes]]) -> None:
     store = Store()
     for step, key, lease, value in steps:
-        revision, former = store.revision + 1, store.get(key)
+        revision = store.revision + 1
+        former = store.get(key)
         if step == "put":
             created = former.create_revision if former else revision
             store.commit({key: pack_row(value, created, revision, 1, None, lease)})

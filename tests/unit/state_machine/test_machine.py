@@ -35,7 +35,8 @@ def apply(machine: KvMachine, seq: int, *commands: bytes) -> Any:
 
 def check_agreement(data: bytes) -> None:
     """Two machines make the same of ``data``, at any time; nothing, if it is no batch; and both go on."""
-    one, other = started(), started()
+    one = started()
+    other = started()
     before = seen(one)
     with unless_newer():
         result = one.apply(1, data)

@@ -51,10 +51,12 @@ KEYS = [b"a", b"a/1", b"a/2", b"b", b"c/x", b"c/y"]
 
 def draw(random: Random, driven: Driven, model: Model) -> None:  # noqa: PLR0915 - a case a command
     """One command, given to both."""
-    key, now = random.choice(KEYS), model.revision + 1
+    key = random.choice(KEYS)
+    now = model.revision + 1
     match random.randrange(10):
         case 0 | 1:
-            value, kind = random.randbytes(3), random.choice([None, "text/plain"])
+            value = random.randbytes(3)
+            kind = random.choice([None, "text/plain"])
             driven.do(encode_put(key, value, kind))
             model.step({key: model.put(model.now, key, value, kind, 0)})
         case 2:
@@ -128,7 +130,8 @@ def compare(machine: KvMachine, model: Model, random: Random) -> None:
         for revision, key, old, new in store.history.changes_since(after)
     ]
     assert sorted(found, key=lambda change: change[:2]) == model.events(after)
-    everything, part = RangeReader(store, after, b"", None), RangeReader(store, after, b"a", b"b")
+    everything = RangeReader(store, after, b"", None)
+    part = RangeReader(store, after, b"a", b"b")
     assert everything.catch_up()
     assert part.catch_up()
     past = {key: _row(item) for key, item in everything.read_page(100).items}
@@ -142,7 +145,8 @@ def compare(machine: KvMachine, model: Model, random: Random) -> None:
 
 def derived(machine: KvMachine) -> Any:
     """What isn't in a snapshot, and follows from what is."""
-    store, history = machine.store, machine.store.history
+    store = machine.store
+    history = machine.store.history
     assert history is not None
     while history._blocks_to_free:  # it gives memory back in small steps
         history.free_compacted()
@@ -175,7 +179,8 @@ def test_the_machine_does_what_the_model_does(seed: int, monkeypatch: pytest.Mon
     random = Random(seed)
     monkeypatch.setattr(history, "BLOCK_BYTES", random.choice([1, 400, 256 << 10]))
     monkeypatch.setattr(history, "MAX_CHANGES", random.choice([10, 100_000]))
-    driven, model = Driven(), Model()
+    driven = Driven()
+    model = Model()
     driven.machine.store.history.compact(0)  # type: ignore[union-attr]
     for _ in range(300):
         driven.time_ms += random.choice([0, 1, 50])

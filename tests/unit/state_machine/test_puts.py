@@ -43,7 +43,8 @@ CLIENT = "c" * 32
 
 
 def draw(random: Random, *, with_invalid: bool) -> bytes:
-    key, value = random.choice(KEYS), random.randbytes(random.choice([0, 20, 200]))
+    key = random.choice(KEYS)
+    value = random.randbytes(random.choice([0, 20, 200]))
     others = [
         encode_put(key, value, "text/plain"),
         encode_put(key, value, None, Condition(ConditionKind.EXISTS)),
@@ -66,7 +67,8 @@ def test_together_or_one_by_one(seed: int, monkeypatch: pytest.MonkeyPatch) -> N
     random = Random(seed)
     monkeypatch.setattr(history, "BLOCK_BYTES", random.choice([1, 400, 256 << 10]))
     monkeypatch.setattr(history, "MAX_CHANGES", random.choice([10, 100_000]))
-    together, alone = Driven(), Driven()
+    together = Driven()
+    alone = Driven()
     for _ in range(40):
         is_one_request = random.random() < 0.5
         commands = [draw(random, with_invalid=not is_one_request) for _ in range(random.randint(1, 12))]

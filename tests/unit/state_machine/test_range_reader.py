@@ -55,7 +55,8 @@ def test_pages_and_counts(
     revision = max(0, store.revision - back)
     there = {key: value for key, value in states[revision].items() if key.startswith(prefix)}
 
-    start, end = prefix, prefix_end(prefix)
+    start = prefix
+    end = prefix_end(prefix)
     view = RangeReader(store, revision, start, end)
     assert view.catch_up()
     assert view.count() == len(there)

@@ -42,7 +42,8 @@ class Known:
 
 @given(st.lists(BATCHES, max_size=40))
 def test_against_the_naive_model(batches: list[BatchId]) -> None:
-    sessions, known = BatchDeduplicator(), Known()
+    sessions = BatchDeduplicator()
+    known = Known()
     names: dict[tuple[str, int, int], BatchId] = {}  # one name, one batch: its low never changes
     for given_batch in batches:
         name = (given_batch.node, given_batch.incarnation, given_batch.seq)
@@ -66,7 +67,8 @@ class Node:
 
 @given(rng=st.randoms(use_true_random=False), given_up=st.booleans())
 def test_any_order_with_repeats_applies_each_batch_once(rng: random.Random, given_up: bool) -> None:
-    sessions, node = BatchDeduplicator(), Node(rng)
+    sessions = BatchDeduplicator()
+    node = Node(rng)
     in_flight: list[BatchId] = []  # copies, as leaders may hold them
     applied: list[int] = []
     abandoned: set[int] = set()
@@ -94,7 +96,8 @@ def test_any_order_with_repeats_applies_each_batch_once(rng: random.Random, give
 @given(st.randoms(use_true_random=False))
 def test_memory_is_bounded_by_what_is_above_the_low_mark(rng: random.Random) -> None:
     """One row a node; in a row, nothing below the newest low mark."""
-    sessions, node = BatchDeduplicator(), Node(rng)
+    sessions = BatchDeduplicator()
+    node = Node(rng)
     for _ in range(300):
         if len(node.open) < 4:
             node.encode_batch()

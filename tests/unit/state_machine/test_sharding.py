@@ -133,7 +133,8 @@ def after_backups(world: World) -> Iterator[tuple[str, World]]:
 
 def arrive(world: World, message: Message, advance: Advance) -> World | None:
     name, step, epoch, copied, stage = message
-    held, writes = world.held(name), world.writes(name)
+    held = world.held(name)
+    writes = world.writes(name)
     if step is steps.ConfirmGroup:
         if world.is_confirmed(name):
             return None
@@ -190,7 +191,8 @@ def search(groups: int, moves: int, advance: Advance = compute_next_shard_state,
                 queue.append(after)
             before[after].append(world)
     settled = [each for each in before if each.serves(each.owner.group)]
-    reached, queue = set(settled), deque(settled)
+    reached = set(settled)
+    queue = deque(settled)
     while queue:
         for each in before[queue.popleft()]:
             if each not in reached:

@@ -39,7 +39,9 @@ from raftkv.state_machine.store.range_reader import RangeReader
 from raftkv.state_machine.store.slices import SLICE_ROWS, batched
 from tests.support.state_machine.driven import Driven, chunks_of, restored
 
-LEASE, TTL_MS, QUEUE = 1_000_000, 1_000, LockId(LOCK, b"lock")
+LEASE = 1_000_000
+TTL_MS = 1_000
+QUEUE = LockId(LOCK, b"lock")
 UNCHANGED = Compare(b"k", CompareTarget.VERSION, CompareOperator.EQUAL, 1, b"l")
 COMMANDS: dict[str, Command] = {
     "deletion": DeleteRange(b"k", b"l"),
@@ -128,8 +130,11 @@ def visible(machine: KvMachine) -> Any:
 
 @pytest.mark.parametrize("name", COMMANDS)
 def test_readers_see_all_of_it_or_nothing_wherever_the_slices_end(name: str) -> None:
-    sliced, whole = filled(900, 100).machine, filled(900, 10**6).machine
-    before, revision, seen = visible(sliced), sliced.store.revision, []
+    sliced = filled(900, 100).machine
+    whole = filled(900, 10**6).machine
+    before = visible(sliced)
+    revision = sliced.store.revision
+    seen = []
     result = apply(sliced, name, lambda: seen.append(visible(sliced)))
     assert content(result) == content(apply(whole, name, pytest.fail))
     assert chunks_of(sliced) == chunks_of(whole)
@@ -144,7 +149,10 @@ def test_readers_see_all_of_it_or_nothing_wherever_the_slices_end(name: str) -> 
 @pytest.mark.parametrize("first", range(0, 24, 2))
 def test_a_snapshot_of_the_store_may_begin_and_be_read_between_any_slices(first: int) -> None:
     machine = filled(2_400, 400).machine
-    store, snapshots, rows, expected = machine.store, [machine.store.open_snapshot()], [], []
+    store = machine.store
+    snapshots = [machine.store.open_snapshot()]
+    rows = []
+    expected = []
     numbers = iter(range(1_000))
 
     def between() -> None:
@@ -164,7 +172,8 @@ def test_a_snapshot_of_the_store_may_begin_and_be_read_between_any_slices(first:
 @pytest.mark.parametrize("name", COMMANDS)
 def test_each_slice_is_short(name: str) -> None:
     """Counted in function calls. There are more keys than a slice may make calls."""
-    machine, calls = filled(30_000).machine, [0]
+    machine = filled(30_000).machine
+    calls = [0]
 
     def count(frame: Any, event: str, argument: Any) -> None:
         calls[-1] += event in ("call", "c_call")
@@ -208,7 +217,8 @@ def test_a_deletion_whose_leases_cost_too_much_does_no_unpaid_work() -> None:
 
 
 def test_a_snapshot_leaves_nothing_of_the_command_that_it_overtakes() -> None:
-    machine, other = filled(900, 100).machine, filled(9).machine
+    machine = filled(900, 100).machine
+    other = filled(9).machine
     data = machine.encode_batch(BatchId("n2", 1, 1, 1), [encode(COMMANDS["deletion"])])
     assert any(machine.store.emptied_leases for _ in machine.apply_in_slices(0, data))
     machine.store.replace_contents(other.store)

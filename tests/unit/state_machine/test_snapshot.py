@@ -53,7 +53,8 @@ def apply(machine: KvMachine, batches: Iterable[Batch]) -> list[Any]:
 def test_a_machine_restored_goes_on_as_the_one_exported(
     before: list[Batch], during: list[Batch | None], after: list[Batch]
 ) -> None:
-    machine, still = KvMachine(), KvMachine()
+    machine = KvMachine()
+    still = KvMachine()
     assert apply(machine, before) == apply(still, before)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(store_snapshot, "MAX_CHUNK_ROWS", 2)
@@ -81,7 +82,8 @@ def test_a_large_machine_under_writes() -> None:
     """Several buckets and pieces: keys change, come and go on both sides of where the export stands."""
     rng = random.Random(2)
     machine = filled(6_000)
-    before, state = chunks_of(machine), seen(machine)
+    before = chunks_of(machine)
+    state = seen(machine)
     assert len(before) > 8
     names = [name for name, _ in state[1]]
     chunks = []
@@ -238,8 +240,10 @@ def test_an_export_that_ended_keeps_nothing() -> None:
 
 
 def test_a_machine_is_itself_until_its_restore_is_finished() -> None:
-    source, machine = filled(3_000), filled(2_000, seed=5)
-    store, state = machine.store, seen(machine)
+    source = filled(3_000)
+    machine = filled(2_000, seed=5)
+    store = machine.store
+    state = seen(machine)
     going_on = machine.export()
     expected = chunks_of(filled(2_000, seed=5))
     restore = machine.create_restorer()

@@ -147,7 +147,8 @@ def test_an_unknown_version_is_no_damage() -> None:
 
 def test_after_an_error_and_after_the_end_there_is_no_way_on() -> None:
     machine = KvMachine()
-    spoilt, finished = machine.create_restorer(), machine.create_restorer()
+    spoilt = machine.create_restorer()
+    finished = machine.create_restorer()
     with pytest.raises(ValueError, match="can't be decoded"):
         spoilt.feed(b"\xc1")
     for chunk in sample().export():

@@ -20,7 +20,9 @@ class Clocks:
     """``true_ms`` has passed since the start, and the clocks are ``error_ms`` ahead."""
 
     def __init__(self, error_ms: int = 0) -> None:
-        self.timeline, self.true_ms, self.error_ms = Timeline(), 0, error_ms
+        self.timeline = Timeline()
+        self.true_ms = 0
+        self.error_ms = error_ms
 
     @property
     def wall_ms(self) -> int:
@@ -94,7 +96,8 @@ def test_a_clock_that_was_briefly_a_year_ahead_leaves_later_times_exact() -> Non
 
 
 def test_an_idle_log_gets_the_two_stamps_that_confirm_a_setback() -> None:
-    clocks, stamped = Clocks(30_000), []
+    clocks = Clocks(30_000)
+    stamped = []
     clocks.run(1)
     clocks.error_ms = 0
     for _ in range(60):
@@ -107,7 +110,9 @@ def test_an_idle_log_gets_the_two_stamps_that_confirm_a_setback() -> None:
 
 
 def test_any_number_of_setbacks_fits_into_a_snapshot() -> None:
-    random, clocks, node = Random(1), Clocks(), Driven()
+    random = Random(1)
+    clocks = Clocks()
+    node = Driven()
     times = []
     for _ in range(4 * MAX_REWINDS):
         clocks.error_ms += random.choice((-60_000, -5_000, 9_000))
@@ -122,7 +127,8 @@ def test_any_number_of_setbacks_fits_into_a_snapshot() -> None:
 
 
 def test_a_restored_history_begins_with_its_first_stamp(monkeypatch: pytest.MonkeyPatch) -> None:
-    old, new = Driven(), Driven()
+    old = Driven()
+    new = Driven()
     monkeypatch.setattr(old.machine, "wall_clock", lambda: START + YEAR)
     old.do(encode(Put(b"k", b"1")))
     restore = new.machine.create_restorer()

@@ -240,7 +240,9 @@ def test_a_watcher_costs_the_same_however_many_of_its_keys_change() -> None:
 
 
 def test_closing_wakes_all_and_whoever_comes_later() -> None:
-    store, soon, woken = Store(), list[Callable[[], None]](), list[int]()
+    store = Store()
+    soon = list[Callable[[], None]]()
+    woken = list[int]()
     hub = WatchHub(store, soon.append)
     for number in range(3):
         hub.watch_key(b"k", None, lambda number=number: woken.append(number))  # type: ignore[misc]
@@ -264,7 +266,9 @@ def test_who_skips_is_in_step() -> None:
 
 
 def test_few_are_woken_at_a_time() -> None:
-    store, soon, woken = Store(), list[Callable[[], None]](), list[int]()
+    store = Store()
+    soon = list[Callable[[], None]]()
+    woken = list[int]()
     hub = WatchHub(store, soon.append)
     for number in range(5):
         hub.watch_key(b"k", None, lambda number=number: woken.append(number))  # type: ignore[misc]

@@ -317,7 +317,8 @@ def test_a_compaction_gives_memory_back_in_small_steps() -> None:
     fill(driven, KEYS)
     for _ in range(3):
         driven.do(encode_delete_range(b"k", b"l", DELETE_PAGE_KEYS))
-    store, history = driven.machine.store, driven.machine.store.history
+    store = driven.machine.store
+    history = driven.machine.store.history
     assert history is not None
     driven.do(encode_put(b"k000000", b"again"))
     before = store.revision - 1

@@ -20,7 +20,8 @@ from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.scale import spread
 from tests.support.storage.samples import CLUSTER, NODE
 
-OLD, NEW = OwningNode(CLUSTER, NodeId("n2")), OwningNode("fedcba9876543210", NODE)
+OLD = OwningNode(CLUSTER, NodeId("n2"))
+NEW = OwningNode("fedcba9876543210", NODE)
 META = SnapshotMeta(Index(4711), Term(9), 12_345)
 FILE = Path("/backups/tuesday")
 

@@ -30,8 +30,10 @@ from tests.support.state_machine.dump import seen
 from tests.support.storage.bootstrap import META, machine
 from tests.support.storage.samples import DIRECTORY, open_wal
 
-N1, N2 = NodeId("n1"), NodeId("n2")
-CLUSTER_ID, OLD_ID = "fedcba9876543210", "0123456789abcdef"
+N1 = NodeId("n1")
+N2 = NodeId("n2")
+CLUSTER_ID = "fedcba9876543210"
+OLD_ID = "0123456789abcdef"
 MEMBERS = encode_membership(Membership.from_voters("n1", "n2", addresses={"n1": "a:1", "n2": "b:2"}))
 BEGINNING = InitialClusterState(
     CLUSTER_ID, {N1: "a:1", N2: "b:2"}, ((EntryKind.CONFIG, MEMBERS), (EntryKind.BATCH, b"level"))

@@ -58,7 +58,8 @@ def test_what_finds_no_room_is_written_once_there_is(
 @pytest.mark.parametrize("tear", list(TornWriteMode))
 def test_a_start_without_room_for_a_second_file_loses_nothing(tear: TornWriteMode) -> None:
     """Wherever the power goes while the last segment is written over itself."""
-    calls, went = 0, True
+    calls = 0
+    went = True
     while went:
         files = FaultyFiles(seed=calls)
         wal, _ = open_wal(files)
@@ -84,7 +85,8 @@ def test_a_start_without_room_for_a_second_file_loses_nothing(tear: TornWriteMod
 
 
 def test_the_file_system_below(tmp_path: Path) -> None:
-    files, path = OsFileSystem(), tmp_path / "file"
+    files = OsFileSystem()
+    path = tmp_path / "file"
     file = files.create(path, preallocate_bytes=4096)
     file.append(b"one, ")
     file.append(b"half of")
@@ -106,7 +108,8 @@ def test_the_file_system_below(tmp_path: Path) -> None:
 
 def test_a_start_is_noted_on_a_disk_that_fills_at_that_moment() -> None:
     """It takes a piece of the reserve; without one the node says why it can't start."""
-    files, identity = Room(), NodeIdentity(NodeId("n1"), "00ff" * 4)
+    files = Room()
+    identity = NodeIdentity(NodeId("n1"), "00ff" * 4)
     files.create(DIRECTORY / "RESERVE.0").close()
     files.is_full = True
     write_identity(files, DIRECTORY, identity)

@@ -21,7 +21,8 @@ from raftkv.storage.identity import (
     write_identity,
 )
 
-N1, N2 = NodeId("n1"), NodeId("n2")
+N1 = NodeId("n1")
+N2 = NodeId("n2")
 RUNS = {3: "aa" * 8, 4: "bb" * 8}
 IDENTITY = NodeIdentity(N1, "00ff" * 4, "0123456789abcdef", {N2: "b:2"}, RUNS)
 RESTORED = RestoredDataMetadata("cd" * 32, SnapshotMeta(Index(7), Term(2), 99), ("fedcba9876543210",))
@@ -37,7 +38,8 @@ def test_it_is_read_as_it_was_written(tmp_path: Path) -> None:
 
 
 def test_each_start_is_noted_with_an_id_of_its_own(tmp_path: Path) -> None:
-    files, identity = OsFileSystem(), replace(IDENTITY, runs={})
+    files = OsFileSystem()
+    identity = replace(IDENTITY, runs={})
     for number in range(1, 6):
         identity = record_incarnation(files, tmp_path, identity, number, registered_number=2)
     assert list(identity.runs) == [2, 3, 4, 5]
@@ -55,7 +57,8 @@ def test_a_log_that_counts_fewer_starts_is_an_older_copy(number: int, tmp_path: 
 
 
 def test_every_damaged_byte_is_found(tmp_path: Path) -> None:
-    files, path = OsFileSystem(), tmp_path / IDENTITY_NAME
+    files = OsFileSystem()
+    path = tmp_path / IDENTITY_NAME
     write_identity(files, tmp_path, IDENTITY)
     sound = path.read_bytes()
     complaints: list[FatalNodeError] = []
@@ -77,7 +80,8 @@ def test_every_damaged_byte_is_found(tmp_path: Path) -> None:
 
 
 def test_one_of_a_newer_release(tmp_path: Path) -> None:
-    files, path = OsFileSystem(), tmp_path / IDENTITY_NAME
+    files = OsFileSystem()
+    path = tmp_path / IDENTITY_NAME
     write_identity(files, tmp_path, IDENTITY)
     document = json.loads(path.read_bytes())
     document["identity"]["version"] = 2

@@ -61,7 +61,8 @@ def test_dump(directory: Path) -> None:
 
 def test_verify_a_sound_log(directory: Path) -> None:
     before = contents(directory)
-    files, report = OsFileSystem(), verify_data_dir(directory)
+    files = OsFileSystem()
+    report = verify_data_dir(directory)
     assert contents(directory) == before
     assert (report["cluster_id"], report["node"]) == (CLUSTER, NODE)
     assert (report["incarnation"], report["segments"], report["batches"], report["records"]) == (1, 2, 6, 9)

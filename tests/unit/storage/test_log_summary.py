@@ -36,7 +36,8 @@ def test_the_summary_agrees_with_the_entries(start: SnapshotMeta, steps: list[tu
     log = RecoveredLog()
     log.set_start_position(start)
     for step, distance, term in steps:
-        floor, last = log.term_tracker.finalized_index, log.term_tracker.last_position.index
+        floor = log.term_tracker.finalized_index
+        last = log.term_tracker.last_position.index
         index = max(0, last + distance)
         if step == "put":
             assert log.try_append_or_replace(entry(index, term=term)) == (floor < index <= last + 1)

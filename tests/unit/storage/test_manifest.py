@@ -38,7 +38,8 @@ from tests.support.storage.faulty_files import FaultyFiles
 from tests.support.storage.machine import all_of, take
 from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, entry, position, write
 
-MANIFEST, IDENTITY = DIRECTORY / MANIFEST_NAME, DIRECTORY / IDENTITY_NAME
+MANIFEST = DIRECTORY / MANIFEST_NAME
+IDENTITY = DIRECTORY / IDENTITY_NAME
 SEGMENT_BYTES = 1_500
 LATE_TERM = 2 * MANIFEST_TERM_HEADROOM
 ENDS = [*TornWriteMode, None]  # None: the process is killed
@@ -56,7 +57,8 @@ class Node:
     opened: OpenedStorage = field(init=False)
 
     def start(self, *, repairs: bool = False) -> OpenedStorage:
-        files, directory = self.files, self.directory
+        files = self.files
+        directory = self.directory
         identity = load_or_create_identity(files, directory, NODE)
         if not identity.cluster_id:
             identity = initialize_log(

@@ -16,7 +16,9 @@ pytestmark = pytest.mark.skipif(not hasattr(os, "posix_fallocate"), reason="noth
 
 
 def test_they_never_replace_data(tmp_path: Path) -> None:
-    random, path, expected = Random(1), tmp_path / "log", b""
+    random = Random(1)
+    path = tmp_path / "log"
+    expected = b""
     with closing(OsAppendFile(path, preallocate_bytes=200_000)) as file:
         for _ in range(200):
             if random.random() < 0.1:

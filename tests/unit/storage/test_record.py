@@ -70,7 +70,8 @@ def test_round_trip(salt: int, one: Entry, hard_state: HardState, commit: r.Comm
         r.encode_commit_record(salt, commit),
     ]
     data = b"".join(parts)
-    read, offset = [], 0
+    read = []
+    offset = 0
     while offset < len(data):
         read.append(r.read_record(data, offset, salt))
         offset = read[-1].end

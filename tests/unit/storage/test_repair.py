@@ -38,7 +38,8 @@ def made(index: int, term: int) -> Entry:
 
 ENTRIES = [made(index, 1) for index in range(1, 6)] + [made(index, 3) for index in range(6, 11)]
 STALE = [made(6, 2), made(7, 2)]
-TERM, END = 5, LogEnd(Term(3), Index(10))
+TERM = 5
+END = LogEnd(Term(3), Index(10))
 PLACES = 1_200  # of about 3,300 bytes, at full scale
 
 
@@ -106,7 +107,8 @@ def with_snapshot(index: int) -> SimFileSystem:
 
 
 def check_repaired(opened: OpenedStorage) -> None:
-    log, found = opened.recovery.log, all_of(opened)
+    log = opened.recovery.log
+    found = all_of(opened)
     assert log.hard_state.current_term > TERM
     assert opened.wal.incarnation > 1
     assert found in (ENTRIES[: len(found)], ENTRIES[:5] + STALE)
@@ -261,7 +263,8 @@ def test_scrubbing_finds_lost_batches_and_unreadable_files() -> None:
 
 def test_scrubbing_reads_only_the_durable_part_of_the_last_segment(monkeypatch: pytest.MonkeyPatch) -> None:
     files, opened = written()
-    read, whole = files.read, []
+    read = files.read
+    whole = []
 
     def recording(path: Path) -> bytes:
         whole.append(path)

@@ -135,7 +135,8 @@ def test_records_that_are_moved_repeated_or_left_out_are_refused() -> None:
     same = [b"a" * 20, b"b" * 20, b"b" * 20]
     path = taken(found, chunks=same)
     data = files.read(path)
-    begin, size = 512 + 12 + len(EXTRA), 32
+    begin = 512 + 12 + len(EXTRA)
+    size = 32
     head, one, two, three, end = (
         data[:begin], *(data[begin + n * size : begin + n * size + size] for n in range(3)), data[-28:]
     )  # fmt: skip
@@ -317,7 +318,8 @@ def test_an_aborted_snapshot_leaves_nothing_and_a_finished_one_stays() -> None:
 
 def test_two_of_one_position_don_t_meet_in_one_file() -> None:
     found = snapshots(SimFileSystem(Random(1)))
-    one, two = found.create_writer(META, b"1"), found.create_writer(META, b"2")
+    one = found.create_writer(META, b"1")
+    two = found.create_writer(META, b"2")
     one.append(b"one")
     two.append(b"two")
     two.finish()

@@ -255,7 +255,8 @@ def snapshot_and_drop(opened: OpenedStorage) -> None:
 def test_a_crash_at_every_call(
     work: Callable[[OpenedStorage], None], after: list[int], tear: TornWriteMode
 ) -> None:
-    calls, is_done = 0, False
+    calls = 0
+    is_done = False
     while not is_done:
         files = node(4, 1, 2, drop=1)
         opened = start(files)

@@ -135,7 +135,8 @@ class StorageModel(RuleBasedStateMachine):
             work()
             done = True
         if done:
-            self.hard_state, self.entries = hard_state, entries
+            self.hard_state = hard_state
+            self.entries = entries
         self.crash(tear, [(hard_state, entries)])
 
     @rule(data=st.data(), tear=TEARS)

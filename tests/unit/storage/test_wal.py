@@ -75,7 +75,8 @@ def test_the_incarnation_grows_with_each_start_however_the_last_one_ended() -> N
 def test_a_batch_is_one_write_and_one_sync() -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files)
-    writes, syncs = files.writes, files.syncs
+    writes = files.writes
+    syncs = files.syncs
     wal.append_and_sync([write(entry(n), term=n) for n in range(1, 50)])
     assert (files.writes - writes, files.syncs - syncs) == (1, 1)
     wal.append_and_sync([write(), write()])
@@ -215,7 +216,8 @@ def test_a_torn_tail_is_gone_after_one_start_and_the_log_goes_on() -> None:
     wal.append_and_sync([write(entry(1))])
     before_bytes = len(written(files, wal.active_segment_path))
     wal.append([write(entry(2, b"x" * 3000))])
-    path, data = wal.active_segment_path, written(files, wal.active_segment_path)
+    path = wal.active_segment_path
+    data = written(files, wal.active_segment_path)
     # The last sectors of the batch weren't written.
     files.put_durable_file(path, data[:3072] + bytes(2048))
     wal, recovered = open_wal(files)

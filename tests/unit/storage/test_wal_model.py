@@ -55,7 +55,8 @@ class WalModel(RuleBasedStateMachine):
         assert recovered.log in ([self.acknowledged] + [self.under_way] * (self.under_way is not None))
         assert self.wal.incarnation == self.incarnation + 1
         assert recovered.torn_tail_bytes == report["torn_tail_bytes"]
-        self.acknowledged, self.under_way = recovered.log, None
+        self.acknowledged = recovered.log
+        self.under_way = None
         self.incarnation = self.wal.incarnation
 
     def a_write(self, data: st.DataObject, model: RecoveredLog) -> StorageWrite:
@@ -94,7 +95,8 @@ class WalModel(RuleBasedStateMachine):
         try:
             self.wal.append_and_sync(writes)
         except FatalNodeError:
-            self.under_way, self.wal = model, None
+            self.under_way = model
+            self.wal = None
         else:
             self.files.fail_write_at = self.files.fail_sync_at = -1
             self.acknowledged = model

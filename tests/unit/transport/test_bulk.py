@@ -13,7 +13,8 @@ from raftkv.transport.hello import BULK_PATH
 from tests.support.transport.nodes import NOWHERE, Node, envelope, pair, running
 from tests.support.waiting import until
 
-N1, N2 = NodeId("n1"), NodeId("n2")
+N1 = NodeId("n1")
+N2 = NodeId("n2")
 
 
 def large(size: int) -> Envelope:
@@ -69,7 +70,8 @@ async def relayed(node: Node) -> AsyncIterator[Relay]:
 
 
 async def test_small_messages_pass_large_ones() -> None:
-    one, two = Node("n1", {}), Node("n2", {"n1": NOWHERE})
+    one = Node("n1", {})
+    two = Node("n2", {"n1": NOWHERE})
     async with running(two, one), relayed(two) as relay:
         one.network.set_peers({N2: relay.address})
         await until(lambda: one.bulk_up)
@@ -94,7 +96,8 @@ async def test_large_messages_keep_their_order() -> None:
 
 async def test_a_broken_bulk_connection_is_replaced_and_said() -> None:
     """It says nothing about the peer: its link stays up."""
-    one, two = Node("n1", {}), Node("n2", {"n1": NOWHERE})
+    one = Node("n1", {})
+    two = Node("n2", {"n1": NOWHERE})
     async with running(two, one), relayed(two) as relay:
         relay.is_open.set()
         one.network.set_peers({N2: relay.address})

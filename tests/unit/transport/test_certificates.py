@@ -22,8 +22,10 @@ from tests.support.waiting import until
 
 def broken_files(directory: Path) -> dict[str, tuple[TlsFiles, str]]:
     """By what is wrong with them, and the error."""
-    own, other = CertificateAuthority(directory / "own"), CertificateAuthority(directory / "other")
-    node, foreign = own.issue_node_cert(["kv1"]), other.issue_node_cert(["kv1"])
+    own = CertificateAuthority(directory / "own")
+    other = CertificateAuthority(directory / "other")
+    node = own.issue_node_cert(["kv1"])
+    foreign = other.issue_node_cert(["kv1"])
     user = own.issue_user_cert("alice")
     text = directory / "text"
     text.write_text("not a certificate\n")
@@ -148,7 +150,8 @@ async def test_the_expiry_is_the_earliest_in_the_chain(
 
 def test_only_the_ca_that_signed_it_counts(tmp_path: Path) -> None:
     """While it is being replaced by one with the same name."""
-    old, new = Minimal("ca", None, (-DAY_S, DAY_S)), Minimal("ca", None, (-DAY_S, 9 * DAY_S))
+    old = Minimal("ca", None, (-DAY_S, DAY_S))
+    new = Minimal("ca", None, (-DAY_S, 9 * DAY_S))
     for signer in (old, new):
         for cas in ([old, new], [new, old]):
             assert (
@@ -160,7 +163,8 @@ def test_only_the_ca_that_signed_it_counts(tmp_path: Path) -> None:
 @pytest.mark.parametrize("order", list(permutations(["certificate", "key", "ca"])), ids="-".join)
 async def test_files_are_replaced_in_any_order(tmp_path: Path, order: tuple[str, ...]) -> None:
     """Each is empty and half written for a while."""
-    old_ca, new_ca = Minimal("old ca"), Minimal("new ca")
+    old_ca = Minimal("old ca")
+    new_ca = Minimal("new ca")
     new = Minimal("node", new_ca, (-DAY_S, 50 * DAY_S))
     files = install(tmp_path, [Minimal("node", old_ca)], [old_ca])
     found = CertificateReloader(files, HOST)
@@ -180,8 +184,10 @@ async def test_a_fresh_certificate_waits_for_clocks_that_are_behind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left_s: int, is_used: bool
 ) -> None:
     """Unless the old one is about to expire."""
-    authority, clock = Minimal("ca"), SimpleNamespace(time=lambda: now_s)
-    old, new = Minimal("node", authority, (-DAY_S, DAY_S)), Minimal("node", authority, (0, 50 * DAY_S))
+    authority = Minimal("ca")
+    clock = SimpleNamespace(time=lambda: now_s)
+    old = Minimal("node", authority, (-DAY_S, DAY_S))
+    new = Minimal("node", authority, (0, 50 * DAY_S))
     found = CertificateReloader(install(tmp_path, [old], [authority]), HOST)
     now_s = new.expires_at_s - 50 * DAY_S + 1
     chain = (found.current.chain_validity[0]._replace(expires_at_s=now_s + left_s),)

@@ -27,7 +27,9 @@ from tests.support.transport.nodes import (
 )
 from tests.support.waiting import DEADLINE_S, until
 
-N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
+N1 = NodeId("n1")
+N2 = NodeId("n2")
+N3 = NodeId("n3")
 
 
 def names(node: Node) -> list[str]:
@@ -35,7 +37,8 @@ def names(node: Node) -> list[str]:
 
 
 async def test_a_new_peer_is_linked_with_and_told_the_status() -> None:
-    one, two = Node("n1", {}), Node("n2", {})
+    one = Node("n1", {})
+    two = Node("n2", {})
     async with running(one, two):
         one.network.publish_status({"of": "n1"})
         one.set_peers(two)
@@ -48,14 +51,16 @@ async def test_a_new_peer_is_linked_with_and_told_the_status() -> None:
 
 
 async def test_peers_may_be_set_before_the_start() -> None:
-    one, two = Node("n1", {}), listening("n2", {"n1": NOWHERE})
+    one = Node("n1", {})
+    two = listening("n2", {"n1": NOWHERE})
     one.network.set_peers({N2: two.network._registry.local_hello.peer_address})
     async with running(two), running(one):
         await until(lambda: ("n2", "out", True) in one.changes)
 
 
 async def test_a_removed_peer_s_links_end_and_its_messages_are_dropped() -> None:
-    one, two = Node("n1", {}), Node("n2", {"n1": NOWHERE})
+    one = Node("n1", {})
+    two = Node("n2", {"n1": NOWHERE})
     async with running(two), running(one):
         one.set_peers(two)
         await until(lambda: ("n2", "out", True) in one.changes and two.changes)
@@ -72,7 +77,8 @@ async def test_a_link_does_nothing_more_once_its_peer_is_none() -> None:
     """Though it was just about to try again, or its hello has just been answered: all in one turn."""
     mistakes: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: mistakes.append(context))
-    one, two = Node("n1", {}), Node("n2", {"n1": NOWHERE})
+    one = Node("n1", {})
+    two = Node("n2", {"n1": NOWHERE})
     async with running(two), running(one):
         one.network.set_peers({N2: NOWHERE})
         link = one.network._outgoing_links[N2]
@@ -102,7 +108,8 @@ async def test_a_link_does_nothing_more_once_its_peer_is_none() -> None:
 
 async def test_one_that_is_no_peer_any_more_is_answered_while_it_has_a_link() -> None:
     """A leader that was removed leads until that is committed; its followers don't list it by then."""
-    one, two = Node("n1", {}), Node("n2", {})
+    one = Node("n1", {})
+    two = Node("n2", {})
     async with running(one, two):
         one.set_peers(two)
         two.set_peers(one)
@@ -123,7 +130,8 @@ async def test_one_that_is_no_peer_any_more_is_answered_while_it_has_a_link() ->
 
 async def test_a_stranger_of_our_cluster_is_heard_and_answered() -> None:
     """A leader that this node's older list doesn't have yet (thesis 4.1)."""
-    one, two = listening("n1"), listening("n2")
+    one = listening("n1")
+    two = listening("n2")
     async with running(one, two):
         two.set_peers(one)
         await until(two.connected)
@@ -159,7 +167,8 @@ async def test_strangers_are_so_many_at_most_and_must_say_where_they_are() -> No
 
 
 async def test_a_peer_whose_address_changed_is_found_there() -> None:
-    one, two = Node("n1", {"n2": NOWHERE}), Node("n2", {})
+    one = Node("n1", {"n2": NOWHERE})
+    two = Node("n2", {})
     async with running(one, two):
         one.network.set_peers({N2: NOWHERE})
         one.set_peers(two)
@@ -173,7 +182,8 @@ async def test_a_peer_whose_address_changed_is_found_there() -> None:
 
 async def test_a_peer_that_has_moved_is_found_where_it_says() -> None:
     """Both restarted elsewhere: n1 knows n2's old address only, n2 has been told n1's new one."""
-    one, two = Node("n1", {"n2": NOWHERE}), listening("n2", {"n1": NOWHERE}, hints={})
+    one = Node("n1", {"n2": NOWHERE})
+    two = listening("n2", {"n1": NOWHERE}, hints={})
     async with running(one, two):
         two.network.set_peers({N1: one.address}, own_address=NOWHERE)
         one.network.set_peers({N2: NOWHERE})
@@ -183,7 +193,8 @@ async def test_a_peer_that_has_moved_is_found_where_it_says() -> None:
 
 async def test_a_peer_that_has_not_moved_is_looked_for_where_the_list_has_it() -> None:
     """The list is each node's own view: a relay may stand in between."""
-    one, two = Node("n1", {"n2": NOWHERE}), listening("n2", {"n1": NOWHERE})
+    one = Node("n1", {"n2": NOWHERE})
+    two = listening("n2", {"n1": NOWHERE})
     async with running(one, two):
         one.network.set_peers({N2: NOWHERE})
         two.network.set_peers({N1: one.address}, own_address=two.address)
@@ -305,10 +316,8 @@ async def test_one_whose_log_lacks_what_it_acknowledged_is_rejected() -> None:
 
 
 async def test_a_link_from_a_copy_ends_when_the_log_says_so() -> None:
-    one, two = (
-        Node("n1", {}),
-        Node("n2", {"n1": NOWHERE}, directory_id="d1", incarnation_number=7, recent_incarnations={7: "x"}),
-    )
+    one = Node("n1", {})
+    two = Node("n2", {"n1": NOWHERE}, directory_id="d1", incarnation_number=7, recent_incarnations={7: "x"})
     async with running(two), running(one):
         one.set_peers(two)
         two.set_peers(one)
@@ -324,10 +333,8 @@ async def test_a_link_from_a_copy_ends_when_the_log_says_so() -> None:
 
 async def test_links_that_a_peer_begins_and_rejects_are_not_logged_each_time() -> None:
     """A rejected node goes on for days, and its peers try again every second."""
-    one, two = (
-        Node("n1", {}),
-        Node("n2", {"n1": NOWHERE}, directory_id="d1", incarnation_number=7, recent_incarnations={7: "x"}),
-    )
+    one = Node("n1", {})
+    two = Node("n2", {"n1": NOWHERE}, directory_id="d1", incarnation_number=7, recent_incarnations={7: "x"})
     async with running(two), running(one):
         one.network.set_peers({N2: two.address}, incarnations={N2: REGISTERED})
         two.set_peers(one)

@@ -28,7 +28,8 @@ from tests.support.transport.nodes import (
 from tests.support.virtual_time import MemoryLoop, advance
 from tests.support.waiting import until
 
-N1, N2 = NodeId("n1"), NodeId("n2")
+N1 = NodeId("n1")
+N2 = NodeId("n2")
 
 
 async def test_delivers_in_order_both_ways() -> None:

@@ -135,7 +135,8 @@ def test_the_latest_status_goes_after_the_messages() -> None:
     queue.push_status(encode_status({"n": 1}))
     queue.push(envelope("n1", "n2"))
     queue.push_status(encode_status({"n": 2}))
-    first, second = queue.pop_frame(), queue.pop_frame()
+    first = queue.pop_frame()
+    second = queue.pop_frame()
     assert first is not None
     assert second is not None
     assert len(decode_envelopes(first)) == 1

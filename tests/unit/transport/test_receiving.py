@@ -64,7 +64,8 @@ async def test_a_frame_that_arrives_slowly_shows_that_the_peer_is_alive() -> Non
 
 async def test_a_partial_frame_is_freed_with_its_connection() -> None:
     """Without the garbage collector, which a node seldom runs in full."""
-    node, size_bytes = Node("n1", {"n2": NOWHERE}), 4 << 20
+    node = Node("n1", {"n2": NOWHERE})
+    size_bytes = 4 << 20
     partial = frame(bytes(2 * size_bytes))[:size_bytes]
 
     def held_bytes() -> int:

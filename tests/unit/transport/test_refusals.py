@@ -295,7 +295,8 @@ GARBAGE = {
 @pytest.mark.parametrize("name", GARBAGE)
 async def test_garbage_on_the_peer_port(name: str, caplog: pytest.LogCaptureFixture) -> None:
     data, expected = GARBAGE[name]
-    one, two = Node("n1", {"n2": NOWHERE}), Node("n2", {"n1": NOWHERE})
+    one = Node("n1", {"n2": NOWHERE})
+    two = Node("n2", {"n1": NOWHERE})
     with capture_logs() as lines:
         async with running(one, two):
             await until(lambda: one.connected() and two.connected())

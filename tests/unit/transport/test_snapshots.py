@@ -202,10 +202,13 @@ async def test_nobody_there() -> None:
 
 async def test_what_was_received_is_freed_when_the_connection_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
     """It may be most of a large store, and nodes seldom collect garbage."""
-    receiving, parts = Receiver(), weakref.WeakSet[Any]()
+    receiving = Receiver()
+    parts = weakref.WeakSet[Any]()
 
     class Part:
-        write_chunk, finish, abort = receiving.write_chunk, receiving.finish, receiving.abort
+        write_chunk = receiving.write_chunk
+        finish = receiving.finish
+        abort = receiving.abort
 
     def offered(sender: NodeId, offer: SnapshotOffer) -> IncomingSnapshot | None:
         parts.add(part := Part())

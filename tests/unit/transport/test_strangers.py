@@ -11,7 +11,8 @@ from tests.support.waiting import until
 
 
 async def test_strangers_keep_no_peer_out_and_are_few() -> None:
-    one, two = Node("n1", {"n2": NOWHERE}), Node("n2", {"n1": NOWHERE})
+    one = Node("n1", {"n2": NOWHERE})
+    two = Node("n2", {"n1": NOWHERE})
     await one.network.start()
     strangers = [
         await asyncio.open_connection("127.0.0.1", one.port) for _ in range(MAX_UNIDENTIFIED_CONNECTIONS + 10)

@@ -81,7 +81,8 @@ class End:
     """The server's end of a connection, with everything around it."""
 
     def __init__(self) -> None:
-        self.below, self.above = Below(), Above()
+        self.below = Below()
+        self.above = Above()
         self.errors: list[Exception] = []
         self.tls = TlsConnection(CURRENT.client_port, self)
         self.tls.connection_made(self.below)  # type: ignore[arg-type]
@@ -112,7 +113,8 @@ class Client:
     """The other end. It has sent its first message."""
 
     def __init__(self) -> None:
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls = CURRENT.outgoing.wrap_bio(self._incoming, self._outgoing, server_hostname=HOST)
         self.received = bytearray()
         self.has_ended = False
@@ -155,7 +157,8 @@ def deliver(data: bytes, to: End, sizes: Iterable[int]) -> None:
 
 def connected() -> tuple[Client, End]:
     """A client and a server."""
-    client, server = Client(), End()
+    client = Client()
+    server = End()
     while any(data := (client.taken(), server.taken())):
         deliver(data[0], server, ())
         client.shake_hands(data[1])

@@ -31,7 +31,8 @@ def busy(
     deletes: bool = True,
 ) -> History:
     """A legal history of clients that always have one request under way."""
-    random, machine = Random(seed), Machine()
+    random = Random(seed)
+    machine = Machine()
     began = [(random.random(), client) for client in range(clients)]  # (call of its next request, client)
     planned: list[tuple[float, float, float, int, Action]] = []  # (effect, call, end, client, action)
     for number in range(size):

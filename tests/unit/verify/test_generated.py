@@ -181,7 +181,8 @@ def test_a_register_is_searched_exactly(seed: int, size: int, overlap: float) ->
     random = Random(seed)
     made: History = []
     for moment in range(size):
-        value, seen = b"%d" % random.randrange(3), b"%d" % random.randrange(3)
+        value = b"%d" % random.randrange(3)
+        seen = b"%d" % random.randrange(3)
         action: Action = random.choice((Put(b"a", value), Cas(b"a", seen, value), Get(b"a"), Delete(b"a")))
         result: Result
         match action:
@@ -193,7 +194,8 @@ def test_a_register_is_searched_exactly(seed: int, size: int, overlap: float) ->
                 result = random.choice((WriteResult(), ConditionNotMet()))
             case _:
                 result = WriteResult()
-        call, end = moment - random.random() * overlap, moment + random.random() * overlap
+        call = moment - random.random() * overlap
+        end = moment + random.random() * overlap
         is_lost = random.random() < 0.2
         outcome = RecordedOutcome.UNKNOWN if is_lost else RecordedOutcome.OK
         made.append(

@@ -24,7 +24,8 @@ def write_section(script: str, parts: Sequence[str], page: Path | None = None) -
     one.
     """
     page = page or BENCHMARKS
-    begin, end = f"<!-- {script}: begin -->\n", f"<!-- {script}: end -->\n"
+    begin = f"<!-- {script}: begin -->\n"
+    end = f"<!-- {script}: end -->\n"
     before, found_begin, rest = page.read_text(encoding="utf-8").partition(begin)
     _, found_end, after = rest.partition(end)
     if not found_begin or not found_end:

@@ -56,7 +56,8 @@ class EtcdCluster(Cluster):
 
     async def running_status(self, node: Node) -> dict[str, Any]:
         found = await etcd_call(self.session, node.url, "/v3/maintenance/status", {}, timeout_s=2)
-        own, leader = found["header"]["member_id"], found.get("leader", "0")
+        own = found["header"]["member_id"]
+        leader = found.get("leader", "0")
         self._names[own] = node.name
         applied = int(found.get("raftAppliedIndex", 0))
         return {

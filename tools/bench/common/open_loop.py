@@ -92,11 +92,13 @@ async def run_open_loop(
     all.
     """
     host, _, port = address.partition(":")
-    loop, queue = asyncio.get_running_loop(), RequestQueue(make_request)
+    loop = asyncio.get_running_loop()
+    queue = RequestQueue(make_request)
     opening = (loop.create_connection(lambda: Connection(queue), host, int(port)) for _ in range(CONNECTIONS))
     connections = [await each for each in opening]
     task = asyncio.create_task(during)
-    started_s, sent = perf_counter(), 0
+    started_s = perf_counter()
+    sent = 0
     while not task.done():
         while sent < (perf_counter() - started_s) * per_second:
             queue.add(started_s + sent / per_second)

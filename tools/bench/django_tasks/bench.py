@@ -70,7 +70,8 @@ def measure(project: Project, runs: Path, backend: str, case: str, tasks: int) -
 
 def compare(programs: Programs, cluster: LocalCluster, options: argparse.Namespace) -> list[str]:
     """Returns the lines of the report."""
-    database, runs = Postgres(programs), programs.directory / "runs"
+    database = Postgres(programs)
+    runs = programs.directory / "runs"
     module = Path(__file__).with_name("tasks.py")
     project = Project(programs, options.python, cluster.leader().url, database.port, module)
     project.install("django-tasks-db==0.13.0", "psycopg[binary]")

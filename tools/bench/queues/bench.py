@@ -35,7 +35,8 @@ from tools.bench.queues.tally import PROCESSES
 from tools.bench.queues.team import Team, running_team
 
 # A job is put and acknowledged. A worker that waits can't take it with its last acknowledgement.
-BACKLOG_WRITES, WAITING_WRITES = 2, 3
+BACKLOG_WRITES = 2
+WAITING_WRITES = 3
 COMPARED_WORKERS = 8
 COLUMNS = ("puts/s", "backlog, jobs/s", "stream, jobs/s", "latency, ms: median", "p95")
 # These are imported once for all workers, so that they start sooner.

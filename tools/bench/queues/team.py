@@ -13,7 +13,8 @@ from tools.bench.queues.libraries import Library, Put
 from tools.bench.queues.tally import DEADLINE_S, PROCESSES, Tally, value_of
 
 # After a job has ended, its worker still has to acknowledge it, and to ask for the next one.
-PAUSE_S, SETTLE_S = 0.02, 0.2
+PAUSE_S = 0.02
+SETTLE_S = 0.2
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,9 @@ from tools.bench.common.harness import Cluster, StandaloneNode, finish, make_dir
 from tools.bench.common.wrk import SCRIPT, require_tools
 
 GOAL = 0.75
-TURN_S, WARM_UP_S, CONNECT_S = 0.5, 0.05, 2.0
+TURN_S = 0.5
+WARM_UP_S = 0.05
+CONNECT_S = 2.0
 
 
 @asynccontextmanager
@@ -32,7 +34,9 @@ async def loaded(
     options: argparse.Namespace, *, is_secure: bool
 ) -> AsyncIterator[Callable[[], Awaitable[float]]]:
     """A cluster with a paused wrk. Yields a function that runs one turn, and returns its PUTs per second."""
-    root, token, context = make_directory(options.directory), "", ssl.create_default_context()
+    root = make_directory(options.directory)
+    token = ""
+    context = ssl.create_default_context()
     nodes = StandaloneNode.plan_cluster(root, 3)
     if is_secure:
         (root / "token").write_text(token := secrets.token_hex())
@@ -74,7 +78,8 @@ async def loaded(
 
 async def user_token(cluster: Cluster) -> str:
     """Of a user who may only write wrk's keys."""
-    node, role = cluster.nodes[0], {"permissions": [{"actions": ["write"], "prefix": "key"}]}
+    node = cluster.nodes[0]
+    role = {"permissions": [{"actions": ["write"], "prefix": "key"}]}
     await cluster.request("PUT", node, "/v1/roles/writer", json=role)
     await cluster.request("PUT", node, "/v1/users/bench", json={"roles": ["writer"]})
     return str((await cluster.request("POST", node, "/v1/tokens", json={"user": "bench"})).body["token"])

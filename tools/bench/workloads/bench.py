@@ -38,7 +38,8 @@ async def run_group(group: str, programs: Mapping[str, Path], options: argparse.
     rows = [row for row in make_rows(options) if re.search(options.rows, row.name)]
     if not rows:
         return []
-    lines, failed = [head(programs)], []
+    lines = [head(programs)]
+    failed = []
     say(f"\n{group}\n\n{lines[0]}")
     async with AsyncExitStack() as stack:
         stores = [

@@ -29,7 +29,8 @@ from tools.bench.workloads.store import DEADLINE_S, ETCD, Store
 from tools.bench.workloads.table import Row
 
 PUT = "etcdserverpb.KV/Put"
-STEADY_PER_S, STEADY_KEYS = 600, 1000
+STEADY_PER_S = 600
+STEADY_KEYS = 1000
 
 # The method and the request of each operation. etcd's side neither encodes nor decodes while it is measured.
 _CALLS = {"get": (RANGE, encode(RANGE, key=b"key")), "put": (PUT, encode(PUT, key=b"key", value=VALUE))}
@@ -73,7 +74,9 @@ async def steady_p99_ms(store: Store) -> float:
     requests = [encode(PUT, key=b"steady/%d" % number, value=value) for number in range(STEADY_KEYS)]
     async with _async_channel(store) as channel:
         await _action(channel, "put")()
-        put, tasks, began_s = channel.unary_unary(f"/{PUT}"), [], time.perf_counter()
+        put = channel.unary_unary(f"/{PUT}")
+        tasks = []
+        began_s = time.perf_counter()
 
         # A turn is longer than others, so that it contains several runs of a node's periodic work.
         for number in range(STEADY_PER_S * 3 * store.options.seconds):

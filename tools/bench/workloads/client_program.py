@@ -15,8 +15,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import raftkv
 
-CONTENDERS, TTL_S = 16, 10
-THREADS, TASKS = 16, 50
+CONTENDERS = 16
+TTL_S = 10
+THREADS = 16
+TASKS = 50
 VALUE = b"x" * 64
 
 
@@ -31,7 +33,8 @@ def in_threads(action: Callable[[], object], callers: str, seconds: float) -> fl
         return count
 
     action()
-    threads, began_s = THREADS if callers == "threads" else 1, time.perf_counter()
+    threads = THREADS if callers == "threads" else 1
+    began_s = time.perf_counter()
     with ThreadPoolExecutor(threads) as pool:
         return sum(pool.map(repeat, range(threads))) / (time.perf_counter() - began_s)
 

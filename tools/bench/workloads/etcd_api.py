@@ -22,9 +22,12 @@ from tools.bench.common.wrk import output_of, require_tools
 from tools.bench.workloads.store import DEADLINE_S, Store
 from tools.bench.workloads.table import Row
 
-RANGE, TXN = "etcdserverpb.KV/Range", "etcdserverpb.KV/Txn"
-OBJECT_BYTES, GROWTH_BYTES = 2048, 4096
-BATCH, LISTED = 100, 10_000
+RANGE = "etcdserverpb.KV/Range"
+TXN = "etcdserverpb.KV/Txn"
+OBJECT_BYTES = 2048
+GROWTH_BYTES = 4096
+BATCH = 100
+LISTED = 10_000
 
 
 def connect(node: Node) -> Any:
@@ -133,7 +136,8 @@ def framed(message: bytes) -> bytes:
 def growth_rows(options: argparse.Namespace) -> list[Row]:
     keys = options.megabytes * 1_000_000 // GROWTH_BYTES
     size = {"keys": keys, "value_bytes": GROWTH_BYTES}
-    small, large = f"{options.megabytes / 10:,g} MB", f"{options.megabytes:,} MB"
+    small = f"{options.megabytes / 10:,g} MB"
+    large = f"{options.megabytes:,} MB"
 
     async def per_byte(store: Store, count: int) -> float:
         await load(store, count, GROWTH_BYTES)

@@ -15,8 +15,11 @@ from tools.bench.common.wrk import require_tools, run_wrk
 from tools.bench.workloads.store import DEADLINE_S, ETCD, Store
 from tools.bench.workloads.table import Row
 
-KEYS, VALUE_BYTES, CONNECTIONS = 1_000, 64, 64
-WATCHERS, WATCHED_BYTES = 300, 1 << 20
+KEYS = 1_000
+VALUE_BYTES = 64
+CONNECTIONS = 64
+WATCHERS = 300
+WATCHED_BYTES = 1 << 20
 IDLE_S, IDLE_CPU_S = 0.3, 0.025  # a node is idle if it uses less CPU time in that interval
 
 
@@ -46,7 +49,8 @@ async def until_idle(store: Store) -> None:
 
 async def watched_put_ms(store: Store) -> float:
     """The leader's CPU time, until it is idle again."""
-    leader, key = store.leader, f"watched-{secrets.token_hex(4)}"
+    leader = store.leader
+    key = f"watched-{secrets.token_hex(4)}"
     with ExitStack() as stack:
 
         def request(method: str, path: str, body: bytes | None = None) -> None:

@@ -12,7 +12,9 @@ from tests.support.cluster.harness import Node
 from tools.bench.common.etcd import running_etcd_cluster
 from tools.bench.common.harness import Cluster, Host, RunError, running_cluster
 
-NEW, OLD, ETCD = "raftkv", "old", "etcd"
+NEW = "raftkv"
+OLD = "old"
+ETCD = "etcd"
 QUOTA_BYTES = 8_000_000_000  # etcd's default is too small for the largest load
 DEADLINE_S = 120.0
 

@@ -51,7 +51,8 @@ def send(job: Job) -> None:
 
 def produce(client: Client) -> None:
     """Puts two jobs at a time, with and without a delay for each priority. One of them fails once."""
-    queue, signals = client.queue(QUEUE), list[int]()
+    queue = client.queue(QUEUE)
+    signals = list[int]()
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     for priority, delay_s in cycle(product(PRIORITIES, (0, DELAY_S))):
         time.sleep(_PAUSE_S)

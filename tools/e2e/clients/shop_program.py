@@ -26,9 +26,13 @@ from contextlib import suppress
 from raftkv import AsyncClient, Client, ConditionFailed, Increment, Job, JobLost, LockLost, Put, Run
 
 NAME = "shop"
-SETTINGS, PRICE = "config/", "config/price"
-CATALOG, ORDERS = "shop/catalog/", "shop/orders"
-PAYMENTS, REVENUE, RUNS = "shop/{shop}/payments", "shop/{shop}/revenue", "shop/runs"
+SETTINGS = "config/"
+PRICE = "config/price"
+CATALOG = "shop/catalog/"
+ORDERS = "shop/orders"
+PAYMENTS = "shop/{shop}/payments"
+REVENUE = "shop/{shop}/revenue"
+RUNS = "shop/runs"
 SALES = "shop/{shop}/sales"
 BILLED = "shop/{shop}/billed"
 ARTICLES = 16
@@ -87,7 +91,8 @@ def web(client: Client) -> None:
     """Take orders. Only the lock keeps their numbers unique, and the catalog still while it is compared."""
     signals: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
-    price, queue = price_setting(client), client.queue(NAME)
+    price = price_setting(client)
+    queue = client.queue(NAME)
     with client.view(CATALOG) as catalog:
         while not signals:
             article = secrets.token_hex(100)

@@ -47,7 +47,8 @@ def main(arguments: Sequence[str] | None) -> int:
         say(f"The samples are saved in {samples}, beside the data and the logs")
         asyncio.run(run(samples, options.minutes))
 
-    recording, image = Recording.read(samples), samples.with_suffix(".png")
+    recording = Recording.read(samples)
+    image = samples.with_suffix(".png")
     violations = list(violations_of(recording))
     report.draw(recording, image)
     if recording.ending:

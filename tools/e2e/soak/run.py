@@ -78,7 +78,8 @@ class Soak:
 
     def __init__(self, directory: Path, samples: Path, periods: Periods, stack: AsyncExitStack) -> None:
         """The records are added to the file ``samples``. ``stack`` stops all processes at its end."""
-        self._old, self._new = Build.of_last_release(), Build.of_checkout()
+        self._old = Build.of_last_release()
+        self._new = Build.of_checkout()
         self._samples = samples
         self._periods = periods
         self._site = site = Site(directory, periods.node_options, stack)
@@ -223,7 +224,8 @@ class Soak:
 
     async def _until_working(self) -> None:
         """Change the setting. Wait until both web servers use it, and all kinds of work have gone on."""
-        shop, began_s = self._shop, time.time()
+        shop = self._shop
+        began_s = time.time()
         self._price += 1
         await self._admin.put(PRICE, str(self._price))
         paid = {name: shop.latest(name, "payment") for name in shop.running if name.startswith("worker")}

@@ -129,6 +129,7 @@ class Shop:
 
 
 def _check_once(what: str, found: Sequence[int], wanted: range) -> None:
-    missing, extra = Counter(wanted) - Counter(found), Counter(found) - Counter(wanted)
+    missing = Counter(wanted) - Counter(found)
+    extra = Counter(found) - Counter(wanted)
     assert not missing, f"these {what} are missing: {list(missing)[:10]}"
     assert not extra, f"these {what} have happened too often: {list(extra)[:10]}"

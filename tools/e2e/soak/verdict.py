@@ -67,12 +67,14 @@ def floors_of(recording: Recording, process: str, resource: Resource) -> list[fl
 
 def count_wraps(kept: Iterable[tuple[float, float]]) -> int:
     """Count how often all that was kept has been replaced, from pairs of the oldest and newest position."""
-    wraps, mark = 0, None
+    wraps = 0
+    mark = None
     for oldest, newest in kept:
         if mark is None:
             mark = newest
         elif oldest > mark:
-            wraps, mark = wraps + 1, newest
+            wraps = wraps + 1
+            mark = newest
     return wraps
 
 

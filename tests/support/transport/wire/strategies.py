@@ -69,7 +69,8 @@ configs = st.sampled_from([
 
 @st.composite
 def changes(draw: st.DrawFn) -> MembershipChange:
-    node, address = NodeId(draw(few_names)), draw(addresses)
+    node = NodeId(draw(few_names))
+    address = draw(addresses)
     replaces = draw(st.none() | few_names.map(NodeId))
     kinds: list[MembershipChange] = [
         AddLearner(node, address, draw(st.booleans()), replaces),
@@ -139,7 +140,8 @@ def _envelopes(draw: st.DrawFn) -> m.Envelope:
     message = draw(messages)
     entries = message.entries if isinstance(message, m.AppendEntries | m.Promise) else ()
     term = max([draw(numbers), *(entry.term for entry in entries)])  # a leader has no entries of the future
-    sender, receiver = draw(names), draw(names)
+    sender = draw(names)
+    receiver = draw(names)
     return m.Envelope(NodeId(sender), NodeId(receiver), Term(term), message)
 
 

@@ -60,7 +60,8 @@ def delete_tokens(node: RestNode, user: str) -> None:
 
 def open_to_all(node: RestNode) -> None:
     accounts = node.service.database.accounts
-    accounts.auth_required, accounts.allows_anonymous = False, True
+    accounts.auth_required = False
+    accounts.allows_anonymous = True
 
 
 def show_certificate(monkeypatch: pytest.MonkeyPatch, node: RestNode, certificate: dict[str, Any]) -> None:
@@ -129,7 +130,8 @@ def test_the_load_is_read_as_the_user(groups: Groups, accounts: Accounts) -> Non
 def test_the_owner_checks_a_simple_request_whose_shard_has_just_moved(
     groups: Groups, accounts: Accounts, method: str, waits_for: str
 ) -> None:
-    path, user = f"/v1/kv/{KEY}", accounts.headers["everywhere"]
+    path = f"/v1/kv/{KEY}"
+    user = accounts.headers["everywhere"]
     with Connection(groups.other) as client:
         assert client.request("GET", path, user).status == 200
         with Hold(groups.other, groups.other.service, waits_for) as hold:
@@ -277,7 +279,9 @@ def test_requests_that_wait_leave_connections_for_other_requests_and_users(
     others = groups.home.service.other_groups
     assert others is not None
     others.max_long_running_requests = 4
-    key, greedy, root = f"/v1/kv/{KEY}", accounts.headers["watcher"], bearer(ROOT_TOKEN)
+    key = f"/v1/kv/{KEY}"
+    greedy = accounts.headers["watcher"]
+    root = bearer(ROOT_TOKEN)
     streams = [Stream(groups.home, f"?key={KEY}", each) for each in (greedy, greedy, greedy)]
     assert [each.status for each in streams] == [200, 200, 429]
     with Connection(groups.home) as poll, Connection(groups.home) as client:

@@ -26,7 +26,8 @@ def test_a_watch_continues_where_the_shard_is_now(groups: Groups) -> None:
     for number in range(30):  # the revisions of the groups differ
         groups.ask(groups.other, "PUT", f"/v1/kv/other{number}", b"")
     stream = Stream(groups.home, f"?key={KEY}&from=1")
-    at, seen = "", []
+    at = ""
+    seen = []
     for number, owner in enumerate(["g2", "g1", "g2"], start=1):
         groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"%d" % number)
         groups.move(owner)
@@ -68,7 +69,9 @@ class SlowClients:
     """Streams hang when they have written a put, until ``catch_up``."""
 
     def __init__(self, node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
-        self._node, self._may_write, self._hangs = node, asyncio.Event(), False
+        self._node = node
+        self._may_write = asyncio.Event()
+        self._hangs = False
         write = streams._EventStreamWriter._write_events
 
         async def slowly(sender: Any, events: Any) -> None:
@@ -114,7 +117,8 @@ def test_a_slow_watcher_gets_all_changes(
     monkeypatch.setattr("raftkv.state_machine.store.watch._CHANGES_SCANNED_PER_PULL", 3)
     source, target = ({"g1": groups.home, "g2": groups.other}[name] for name in owners)
     groups.move(owners[0])
-    clients, stream = SlowClients(source, monkeypatch), Stream(source, f"?key={KEY}")
+    clients = SlowClients(source, monkeypatch)
+    stream = Stream(source, f"?key={KEY}")
     put(groups, "1")
     clients.fall_behind()
     put(groups, "2")
@@ -135,7 +139,8 @@ def test_a_slow_watcher_gets_all_changes(
 def test_a_slow_watcher_is_told_of_changes_that_were_made_elsewhere(
     groups: Groups, monkeypatch: pytest.MonkeyPatch, owners: list[str]
 ) -> None:
-    clients, stream = SlowClients(groups.home, monkeypatch), Stream(groups.home, f"?key={KEY}")
+    clients = SlowClients(groups.home, monkeypatch)
+    stream = Stream(groups.home, f"?key={KEY}")
     put(groups, "first")
     clients.fall_behind()
     for owner in owners:
@@ -147,7 +152,8 @@ def test_a_slow_watcher_is_told_of_changes_that_were_made_elsewhere(
 
 
 def test_a_move_that_is_aborted_keeps_the_history(groups: Groups) -> None:
-    first, _ = put(groups, "1"), put(groups, "2")
+    first = put(groups, "1")
+    _ = put(groups, "2")
     service = groups.home.service
     for step in (steps.FreezeShard, steps.UnfreezeShard):
         groups.home.run(service.propose(encode_step(service.cluster_id, step, SHARD, 9)))

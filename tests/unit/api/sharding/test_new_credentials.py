@@ -45,7 +45,8 @@ def new_user(home: RestNode) -> Headers:
 
 def note_questions(groups: Groups, monkeypatch: pytest.MonkeyPatch, delay_s: float) -> list[float]:
     """Delay the answers of the home cluster. Return the times at which it has read the accounts' version."""
-    own, times_s = groups.home.service.database.shard_admin.rpc_handler, []
+    own = groups.home.service.database.shard_admin.rpc_handler
+    times_s = []
     original = own.call
 
     async def call(method: str, *arguments: object, deadline: float) -> object:

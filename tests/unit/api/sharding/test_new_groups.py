@@ -22,7 +22,8 @@ def clusters(loop: MemoryLoop) -> Iterator[Groups]:
 
 @pytest.mark.parametrize("fault", ["no answer", "keys", "leases", "itself", "name"])
 def test_a_group_that_is_refused_changes_nothing(clusters: Groups, fault: str) -> None:
-    home, other = clusters.home, clusters.other
+    home = clusters.home
+    other = clusters.other
     url = {"no answer": "http://127.0.0.1:1", "itself": home.url}.get(fault, other.url)
     if fault == "keys":
         assert clusters.ask(other, "PUT", "/v1/kv/a", b"").status == 201
@@ -36,7 +37,8 @@ def test_a_group_that_is_refused_changes_nothing(clusters: Groups, fault: str) -
 
 
 def test_large_roles_are_copied(clusters: Groups) -> None:
-    home, other = clusters.home, clusters.other
+    home = clusters.home
+    other = clusters.other
     permissions = [Permission(frozenset({Action.READ}), b"%3000d" % number, None) for number in range(100)]
     put_role = home.service.database.accounts.put_role
 
@@ -50,7 +52,8 @@ def test_large_roles_are_copied(clusters: Groups) -> None:
 
 
 def test_a_large_batch_takes_few_commands(clusters: Groups) -> None:
-    home, other = clusters.home, clusters.other
+    home = clusters.home
+    other = clusters.other
     assert clusters.ask(home, "POST", "/v1/groups", {"name": "g2", "urls": [other.url]}).status == 200
     clusters.move("g2")
     keys = [KEY, *map(str, range(999))]

@@ -66,8 +66,10 @@ def test_a_client_that_hangs_up_leaves_the_queue(groups: Groups, kind: str, befo
 def test_a_client_that_hangs_up_while_no_group_has_the_lock_leaves_the_queue(
     groups: Groups, entry: str
 ) -> None:
-    home, node = groups.home, getattr(groups, entry)
-    author, epoch = home.service.cluster_id, 9
+    home = groups.home
+    node = getattr(groups, entry)
+    author = home.service.cluster_id
+    epoch = 9
     with join_queue(groups, node, "locks"):
         home.wait(lambda: len(home.service.hub) == 2)
         home.run(home.service.propose(encode_step(author, steps.FreezeShard, SHARD, epoch)))
@@ -81,7 +83,8 @@ def test_a_client_that_hangs_up_while_no_group_has_the_lock_leaves_the_queue(
 def test_a_client_that_hangs_up_before_its_place_is_written_leaves_the_queue(groups: Groups) -> None:
     home = groups.home
     groups.ask(home, "POST", f"/v1/locks/{KEY}", {"ttl": "1h"})
-    client, revision = Connection(home), home.store.revision
+    client = Connection(home)
+    revision = home.store.revision
     with Hold(home, home.service, "propose") as hold:
         client.send(request_bytes("POST", f"/v1/locks/{KEY}?wait=1h", JSON, b'{"ttl": "1h"}'))
         hold.wait()
@@ -95,7 +98,8 @@ def test_a_waiter_keeps_its_place_in_a_move_after_its_timeout(
     groups: Groups, loop: MemoryLoop, kind: str
 ) -> None:
     """The timeout is for each step, and ``wait`` for the queue."""
-    home, path = groups.home, f"/v1/{kind}/{KEY}"
+    home = groups.home
+    path = f"/v1/{kind}/{KEY}"
     holder = groups.ask(home, "POST", path, {"ttl": "1h"}).json["lease"]
     waiting = groups.send(home, "POST", f"{path}?wait=1h&timeout=5s", {"ttl": "1h"})
     home.wait(lambda: len(home.service.hub) == 2)
@@ -112,7 +116,9 @@ def test_a_waiter_whose_place_has_moved_to_a_group_that_fails_has_an_unknown_out
     groups: Groups, monkeypatch: pytest.MonkeyPatch, entry: str
 ) -> None:
     """Its place is still there, and may get the lock."""
-    home, other, path = groups.home, groups.other, f"/v1/locks/{KEY}"
+    home = groups.home
+    other = groups.other
+    path = f"/v1/locks/{KEY}"
     groups.ask(home, "POST", path, {"ttl": "1h"})
 
     async def fail(*arguments: Any, **options: Any) -> None:
@@ -130,7 +136,8 @@ def test_a_waiter_whose_place_has_moved_to_a_group_that_fails_has_an_unknown_out
 
 def test_a_waiter_outlasts_a_time_in_which_no_group_has_the_lock(groups: Groups, loop: MemoryLoop) -> None:
     home = groups.home
-    author, epoch = home.service.cluster_id, 9
+    author = home.service.cluster_id
+    epoch = 9
     with join_queue(groups, home, "locks"):
         home.wait(lambda: len(home.service.hub) == 2)
         loop.skip(30)  # more than its timeout
@@ -160,7 +167,8 @@ def test_a_poll_reports_the_first_change_after_a_move_and_nothing_else(
     revision = groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"old").json["revision"]
     groups.ask(groups.home, "PUT", "/v1/kv/unrelated", b"")
     query = f"?wait=50s&since={revision}" if has_since else "?wait=50s"
-    barrier, is_written = groups.other.service.read_barrier, False
+    barrier = groups.other.service.read_barrier
+    is_written = False
 
     async def write_first(deadline: float, *, by_lease: bool = False) -> None:
         """Before the poll is served by the new group."""
@@ -229,7 +237,8 @@ def test_each_group_reads_its_part_with_the_options_of_the_list(groups: Groups, 
     assert groups.ask(groups.home, "GET", f"{path}?consistency=lease&timeout=50s").status == 200
     assert other.by_lease[-1]
     assert 20_000 < other.timeouts_ms[-1] <= 50_000
-    other.barrier_error, other.staleness = DOWN, 900.0
+    other.barrier_error = DOWN
+    other.staleness = 900.0
     assert groups.ask(groups.home, "GET", path).json["code"] == "no_quorum"
     stale = groups.ask(groups.home, "GET", f"{path}?consistency=stale")
     assert (stale.status, stale.headers["raftkv-staleness-ms"]) == (200, "900")
@@ -258,7 +267,8 @@ def test_pages_are_the_same_wherever_the_keys_are(groups: Groups, options: str) 
     batch(groups, groups.home, *({"put": {"key": key, "value": key}} for key in keys))
 
     def pages() -> list[Any]:
-        found, cursor = [], ""
+        found = []
+        cursor = ""
         while cursor is not None:
             more = f"&cursor={cursor}" if cursor else ""
             page = groups.ask(groups.home, "GET", f"/v1/kv?limit=3&count=true{options}{more}").json
@@ -307,9 +317,11 @@ def test_a_list_has_no_keys_that_arrive_while_it_is_read(
 ) -> None:
     """They are copies, and their shard is still served by the other group."""
     groups.move("g2")
-    keys, service = ["{k}1", "{k}2", "~"], groups.other.service
+    keys = ["{k}1", "{k}2", "~"]
+    service = groups.other.service
     batch(groups, groups.home, *({"put": {"key": key, "value": ""}} for key in keys))
-    shard, home = shard_of_key(b"~"), groups.home.service.cluster_id
+    shard = shard_of_key(b"~")
+    home = groups.home.service.cluster_id
     rows = [(b"{~}deleted", pack_row(b"", 1, 1, 1, None))]
     unsent = [(steps.PrepareShard, shard, 9), (steps.ImportShardChunk, shard, 9, 1, 1, rows, [], [], [])]
 
@@ -412,7 +424,8 @@ def test_a_batch_that_fails_in_its_second_group_has_an_unknown_outcome(groups: G
 
 def test_a_request_is_refused_unless_it_is_from_and_for_groups_of_the_store(groups: Groups) -> None:
     groups.move("g2")
-    genuine, own = dict(groups.as_forwarded()), str(groups.other.service.database.sharding.identity)
+    genuine = dict(groups.as_forwarded())
+    own = str(groups.other.service.database.sharding.identity)
     for name, code in (("Raftkv-Sender", "not_in_store"), ("Raftkv-Receiver", "wrong_cluster")):
         groups.headers = list({**genuine, name: f"{genuine[name]}-restored"}.items())
         refused = groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"v")

@@ -55,7 +55,8 @@ def test_the_list_has_the_queues_of_all_groups_in_pages(groups: Groups) -> None:
     for name in names:
         assert groups.ask(groups.home, "PUT", f"/v1/queues/{name}/paused").status == 200
     for limit in (1, 2, 3, 100):
-        found, query = [], ""
+        found = []
+        query = ""
         while True:
             page = groups.ask(groups.other, "GET", f"/v1/queues?limit={limit}{query}").json
             assert len(page["queues"]) <= limit
@@ -90,7 +91,8 @@ def test_a_claim_is_not_repeated_if_the_shard_moves_before_the_answer(groups: Gr
 
 
 def test_writes_and_leases_must_be_in_the_shard_of_the_queue(groups: Groups) -> None:
-    curl, elsewhere = Curl(groups.other), [{"put": {"key": "elsewhere", "value": ""}}]
+    curl = Curl(groups.other)
+    elsewhere = [{"put": {"key": "elsewhere", "value": ""}}]
     curl.put("a", "b")
     lease = curl.do("POST /v1/leases", ttl="1h", key="elsewhere")["lease"]
     assert curl.refusal("POST /jobs", value="", then=elsewhere) == "cross_shard"

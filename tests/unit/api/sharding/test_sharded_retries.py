@@ -113,7 +113,8 @@ def test_waiting_for_a_lock_needs_no_room_for_keys(groups: Groups, monkeypatch: 
 
 
 def test_a_request_that_a_node_repeats_keeps_its_place_and_lease(groups: Groups) -> None:
-    node, queue = groups.home, LockId(LOCK, KEY.encode())
+    node = groups.home
+    queue = LockId(LOCK, KEY.encode())
     candidate = AcquireRequest(ttl_ms=10**6, request_id="the same")
     acquire = node.service.database.locks.acquire
     first, again = (node.run(acquire(queue, candidate, wait_ms=5000, timeout_ms=5000)) for _ in range(2))
@@ -126,8 +127,10 @@ def test_shares_and_keys_stay_their_users_in_a_move(
 ) -> None:
     monkeypatch.setattr(txn, "MAX_LEASES", 4)
     groups = Groups(loop, ROOT_TOKEN)
-    root, user = groups.headers, create_accounts(groups.home).headers["everywhere"]
-    lease, count = {"ttl": "1h", "key": KEY}, {"then": counting(0)["ops"][:1]}
+    root = groups.headers
+    user = create_accounts(groups.home).headers["everywhere"]
+    lease = {"ttl": "1h", "key": KEY}
+    count = {"then": counting(0)["ops"][:1]}
 
     def ask(headers: Any, path: str, body: Any, *key: str) -> Any:
         groups.headers = [*headers, *(("Idempotency-Key", each) for each in key)]
@@ -147,7 +150,8 @@ def test_shares_and_keys_stay_their_users_in_a_move(
 
 def test_a_batch_is_its_users_in_every_group(loop: MemoryLoop) -> None:
     groups = Groups(loop, ROOT_TOKEN)
-    root, user = groups.headers, create_accounts(groups.home).headers["everywhere"]
+    root = groups.headers
+    user = create_accounts(groups.home).headers["everywhere"]
     ops = [*counting(1)["ops"][:2], {"put": {"key": f"{{{KEY}}}/session", "value": "", "ttl": "1h"}}]
     try:
         groups.move("g2")

@@ -20,7 +20,8 @@ from raftkv.backup.continuous.catalog import (
     group_into_chains,
 )
 
-A, B = "a" * 16, "b" * 16
+A = "a" * 16
+B = "b" * 16
 
 
 def test_a_server_that_replaces_objects_is_refused() -> None:
@@ -83,7 +84,8 @@ def test_a_directory_is_private_and_synced(tmp_path: Path, monkeypatch: pytest.M
 
 @pytest.mark.parametrize("is_mount_point", [False, True])
 def test_nothing_is_written_while_the_disk_is_away(tmp_path: Path, is_mount_point: bool) -> None:
-    directory, away = tmp_path / "backup", tmp_path / "away"
+    directory = tmp_path / "backup"
+    away = tmp_path / "away"
     bucket = BackupBucket.from_url(str(directory), create=True)
     bucket.try_claim_ownership(A)
     directory.rename(away)

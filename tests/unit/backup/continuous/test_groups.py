@@ -23,7 +23,8 @@ class Store(World):
 
     def __init__(self) -> None:
         super().__init__()
-        self.other, self.groups = Cluster(self, "2" * 16), ShardedStore(())
+        self.other = Cluster(self, "2" * 16)
+        self.groups = ShardedStore(())
         for name, cluster in (("g1", self.home), ("g2", self.other)):
             self.groups.start(name, FakeService(machine=cluster, cluster_id=cluster.id))
         self.write(1)

@@ -39,7 +39,8 @@ class Kept(World):
         super().__init__()
         self.store = self.small = SmallStore()
         self.bucket = BackupBucket("there", self.store)
-        self.metrics, self.ahead_ms = BackupMetrics(), 0
+        self.metrics = BackupMetrics()
+        self.ahead_ms = 0
         self.messages: list[str] = []
 
     def start(self, retain_s: float | None = 1e6, *, copies: bool = True) -> None:
@@ -132,7 +133,8 @@ def test_what_a_second_process_merges_or_deletes_is_no_loss(world: Kept) -> None
     written(world, 4)
     world.now_ms += HOUR_MS
     world.start(retain_s=7200)
-    first, before = world.keeper, world.bucket.list_object_sizes()
+    first = world.keeper
+    before = world.bucket.list_object_sizes()
     first.refresh_listing_if_due()
     world.start(retain_s=7200)
     world.keep()
@@ -247,7 +249,8 @@ def test_a_failed_snapshot_leaves_no_pieces(world: Kept) -> None:
 
 
 def test_a_new_cause_is_shown_at_once() -> None:
-    shown, now_s = list[str](), 0.0
+    shown = list[str]()
+    now_s = 0.0
     notices = WarningThrottle(shown.append, lambda: now_s)
     for text in ("a-1.log: refused", "a-2.log: refused", "another cluster"):
         notices.warn("g1", text)

@@ -40,7 +40,8 @@ def test_every_kept_moment_matches_a_model(world: World, seed: int, monkeypatch:
     monkeypatch.setattr(backup_module, "EXCERPT_ENTRIES", 4)
     monkeypatch.setattr(objects, "CHUNK_BYTES", 700)
     monkeypatch.setattr(compaction, "_MAX_MERGED_BYTES", 2000)
-    rng, states = random.Random(seed), {}
+    rng = random.Random(seed)
+    states = {}
     copiers = [world.copier(every_s=3000) for _ in range(2)]
     for _ in range(200):
         world.now_ms += rng.choice([0, 5, 1000, 200_000])
@@ -165,7 +166,8 @@ def test_a_copier_that_is_too_far_behind_leaves_a_gap_and_says_so(world: World) 
 
 @pytest.mark.parametrize("how", ["missing", "corrupt"])
 def test_a_bad_segment_names_the_last_moment(world: World, how: str) -> None:
-    times, chain = written(world, 5), world.chain()
+    times = written(world, 5)
+    chain = world.chain()
     name = chain.segment_name(chain.segments[3])  # of the value 2
     world.store.delete(name) if how == "missing" else world.store.put(name, b"x" * 99)
     for moment in (None, times[2], times[4]):
@@ -220,7 +222,8 @@ def test_segments_may_be_merged_during_a_restore(world: World, monkeypatch: pyte
 
 
 def test_upkeep_reports_damage_and_keeps_the_rest(world: World) -> None:
-    times, chain = written(world, 5), world.chain()
+    times = written(world, 5)
+    chain = world.chain()
     world.store.put(name := chain.segment_name(chain.segments[3]), b"x")
     assert [each.name for each in compaction.merge_segments(world.bucket, chain, world.now_ms + HOUR_MS)] == [
         name
@@ -230,7 +233,8 @@ def test_upkeep_reports_damage_and_keeps_the_rest(world: World) -> None:
 
 def test_what_expires_without_a_later_snapshot(world: World) -> None:
     written(world, 3)
-    chain, later_ms = world.chain(), world.now_ms + 100 * HOUR_MS
+    chain = world.chain()
+    later_ms = world.now_ms + 100 * HOUR_MS
     chain.snapshot_ids_by_chunk |= {"abandoned": (9, START_MS), "on its way": (9, later_ms)}
     first = chain.segment_name(chain.segments[0])  # it is empty
     assert compaction.find_expired_objects(chain, later_ms, later_ms, is_cluster_active=True) == [

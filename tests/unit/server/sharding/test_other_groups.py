@@ -72,7 +72,8 @@ async def test_requests_name_both_groups_and_only_calls_have_the_rights_of_the_n
 
 async def test_a_key_that_was_released_after_a_lost_attempt_leaves_the_outcome_unknown(group: Group) -> None:
     """Otherwise the client would make the write anew."""
-    group.first.status, group.second.status = 0, 409
+    group.first.status = 0
+    group.second.status = 409
     with pytest.raises(TimedOut) as failed:
         await group.send(REPEATABLE)
     assert failed.value.outcome is Outcome.UNKNOWN
@@ -119,7 +120,8 @@ async def test_the_200_of_a_stranger_is_no_acknowledgement(
 
 async def test_a_write_that_another_cluster_has_refused_goes_to_the_next_node(group: Group) -> None:
     assert await group.status_of(GET) == 200
-    group.first.identity, group.first.status = THEIRS._replace(cluster_id="new"), 421
+    group.first.identity = THEIRS._replace(cluster_id="new")
+    group.first.status = 421
     assert await group.status_of(PUT) == 200
 
 
@@ -184,7 +186,8 @@ async def test_a_request_that_waits_leaves_a_node_that_hangs(group: Group) -> No
 async def test_a_node_without_a_quorum_is_left(
     group: Group, sent: ForwardedRequest, outcome: Outcome, status: int | None
 ) -> None:
-    group.first.status, group.first.outcome = 503, outcome
+    group.first.status = 503
+    group.first.outcome = outcome
     if status is None:
         with pytest.raises(NoQuorum):
             await group.send(sent)
@@ -197,7 +200,8 @@ async def test_a_node_without_a_quorum_is_left(
 
 @pytest.mark.parametrize("later", [401, 503, 507])
 async def test_a_later_refusal_does_not_deny_an_earlier_attempt(group: Group, later: int) -> None:
-    group.first.status, group.second.status = 0, later
+    group.first.status = 0
+    group.second.status = later
     with pytest.raises(TimedOut) as failed:
         await group.send(REPEATABLE)
     assert (failed.value.outcome, len(group.second.asked)) == (Outcome.UNKNOWN, 1)
@@ -213,7 +217,8 @@ async def test_a_lack_of_connections_does_not_deny_an_earlier_attempt(
             raise Overloaded("no connection is free")
         return await original(connections, url, request, timeout_s)
 
-    original, group.first.status = GroupConnectionPool.send_request, 0
+    original = GroupConnectionPool.send_request
+    group.first.status = 0
     monkeypatch.setattr(GroupConnectionPool, "send_request", open_one)
     with pytest.raises(RaftkvError) as failed:
         await group.send(REPEATABLE)

@@ -13,7 +13,8 @@ from tools.bench.common.harness import Host, RunError
 def test_the_variable_wins_over_the_path_and_both_over_the_etcd_of_the_tests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_named: bool
 ) -> None:
-    on_path, named = tmp_path / "etcd", tmp_path / "newer"
+    on_path = tmp_path / "etcd"
+    named = tmp_path / "newer"
     on_path.touch(0o755)
     named.touch(0o755)
     monkeypatch.setenv("PATH", f"{sysconfig.get_path('scripts')}:{tmp_path}")

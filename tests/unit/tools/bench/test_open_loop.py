@@ -44,7 +44,8 @@ class RecordingConnection(Connection):
 
 
 def connect(queue: RequestQueue) -> tuple[RecordingConnection, RecordingTransport]:
-    connection, transport = RecordingConnection(queue), RecordingTransport()
+    connection = RecordingConnection(queue)
+    transport = RecordingTransport()
     connection.connection_made(transport)
     return connection, transport
 
@@ -99,7 +100,8 @@ class Server:
     def __init__(self, respond: Callable[[int], bytes | None]) -> None:
         self.requests = 0
         self.respond = respond
-        self.hundred_requests, self.all_closed = asyncio.Event(), asyncio.Event()
+        self.hundred_requests = asyncio.Event()
+        self.all_closed = asyncio.Event()
         self.open: set[ServerConnection] = set()
 
     async def until_hundred_requests(self) -> None:

@@ -4,7 +4,8 @@ from tools.bench.recovery import BEFORE_S, PAUSE_S, RUN_S, Call, Load, judge
 
 
 def test_a_row_has_the_failures_the_last_slow_second_and_the_lost_locks() -> None:
-    load, resumed_s = Load([], 1, 0), BEFORE_S + PAUSE_S
+    load = Load([], 1, 0)
+    resumed_s = BEFORE_S + PAUSE_S
     load.calls = [Call(second, 0.002 if second < BEFORE_S else 0.004, False) for second in range(RUN_S)]
     load.calls[resumed_s] = Call(resumed_s, 0.004, True)
     load.calls[resumed_s + 2] = Call(resumed_s + 2, 1, False)

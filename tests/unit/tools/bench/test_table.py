@@ -10,7 +10,8 @@ class Recorded:
     """A store that fails when its figures have run out."""
 
     def __init__(self, name: str, *figures: float) -> None:
-        self.name, self.figures = name, list(figures)
+        self.name = name
+        self.figures = list(figures)
 
     async def settle(self) -> None:
         pass

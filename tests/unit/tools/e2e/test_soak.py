@@ -11,7 +11,8 @@ import pytest
 from tools.e2e.soak.samples import Cycle, Ending, Recording, Sample, Usage, append
 from tools.e2e.soak.verdict import count_wraps, violations_of
 
-CYCLE_S, CYCLES = 600, 5
+CYCLE_S = 600
+CYCLES = 5
 MIB = 1 << 20
 
 # A shape gives what is added to a resource, after a number of cycles.
@@ -81,7 +82,8 @@ def test_a_wrap_replaces_all_that_was_kept() -> None:
 
 
 def test_a_run_that_broke_off_can_be_read_and_fails(tmp_path: Path) -> None:
-    recording, path = recording_of(*PLATEAUS["flat"]), tmp_path / "samples.jsonl"
+    recording = recording_of(*PLATEAUS["flat"])
+    path = tmp_path / "samples.jsonl"
     for sample in recording.samples:
         append(path, sample)
     assert Recording.read(path) == Recording(recording.samples)

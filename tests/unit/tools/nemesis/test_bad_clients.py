@@ -37,7 +37,8 @@ async def test_any_other_response_is_a_bug(status: int, body: dict[str, Any], tm
 
 
 def test_connections_share_the_bandwidth_of_a_relay(tmp_path: Path) -> None:
-    source, target = Host("h1", 8001, 9001, tmp_path), Host("h2", 8002, 9002, tmp_path)
+    source = Host("h1", 8001, 9001, tmp_path)
+    target = Host("h2", 8002, 9002, tmp_path)
     relay = TcpRelay(source, target)
     assert relay.reserve_bandwidth(1 << 20, target, now_s=5.0) == 0.0
     relay.bytes_per_s = 1000.0

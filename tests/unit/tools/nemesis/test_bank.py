@@ -13,7 +13,8 @@ from tools.nemesis.bank import ACCOUNTS, INITIAL_BALANCE
 from tools.nemesis.change_log import ChangeLog
 from tools.nemesis.request_log import Request
 
-SOURCE, TARGET = ACCOUNTS[0], ACCOUNTS[1]
+SOURCE = ACCOUNTS[0]
+TARGET = ACCOUNTS[1]
 COUNTER = "w/{bank}/counter/0"
 SET_UP: dict[str, Any] = {"id": "set-up-0", "amounts": dict.fromkeys(ACCOUNTS, INITIAL_BALANCE)}
 TRANSFER: dict[str, Any] = {"id": "c.1-1", "amounts": {SOURCE: -5, TARGET: 5}, "if_unchanged": [SOURCE, 1]}

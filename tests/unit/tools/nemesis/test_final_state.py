@@ -48,7 +48,8 @@ def test_equal_nodes() -> None:
 )
 @pytest.mark.parametrize("level", ["stale", "linearizable"])
 def test_unequal_nodes(other: NodeState, message: str, level: str) -> None:
-    same, different = state().stale, other.stale
+    same = state().stale
+    different = other.stale
     found = NodeState(different, same) if level == "stale" else NodeState(same, different)
     (violation,) = compare_states({"n1": state(), "n2": found})
     assert message in violation
@@ -137,10 +138,8 @@ def test_recovery_limits(recovery: Recovery, ok: bool) -> None:
 
 
 def test_reports_add_up() -> None:
-    one, other = (
-        Report(recoveries=[Recovery(1.0, (0.0,), (1.0,), ("n1",))], seconds=10.0),
-        Report(violations=["bad"]),
-    )
+    one = Report(recoveries=[Recovery(1.0, (0.0,), (1.0,), ("n1",))], seconds=10.0)
+    other = Report(violations=["bad"])
     other.recoveries.append(Recovery(0.5, (0.0, 0.0), (0.5, 2.5), TWO))
     one.operations.update((kind_of(o.action), outcome_of(o)) for o in (put(b"x", 1), put(b"y", None)))
     other.operations["put", "ok"] += 1

@@ -238,5 +238,6 @@ def test_requests_are_written_and_read(tmp_path: Path) -> None:
 
 
 def test_flatten_exception_groups() -> None:
-    one, other = UnexpectedResponse("a 400"), UnexpectedResponse("a 500")
+    one = UnexpectedResponse("a 400")
+    other = UnexpectedResponse("a 500")
     assert list(flatten(ExceptionGroup("", [ExceptionGroup("", [one]), other]))) == [one, other]

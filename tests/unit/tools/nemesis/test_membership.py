@@ -157,7 +157,8 @@ async def test_voters(membership: Membership, result: Result, expected: list[str
 
 
 async def test_all_nodes_must_agree_on_the_members(membership: Membership) -> None:
-    right, wrong = listing("n1", "n2", "n3"), listing("n1", "n2", "n4")
+    right = listing("n1", "n2", "n3")
+    wrong = listing("n1", "n2", "n4")
     assert await check_members(FakeCluster([right] * 3, membership.members).cluster) == []
     (violation,) = await check_members(FakeCluster([right, wrong, right], membership.members).cluster)
     assert violation.startswith("n2 has the members ['n1', 'n2', 'n4']")
