@@ -1,1 +1,1 @@
-"""Tests that need nothing real: they run in virtual time, with connections in memory."""
+"""Unit tests, which run in virtual time with in-memory connections."""

@@ -1,4 +1,4 @@
-"""Runs unit tests in virtual time, and fails those that use a real connection, process or thread."""
+"""Fixtures and hooks that run unit tests in virtual time, and forbid real sockets, processes and threads."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from raftkv.server.snapshots.throttle import EventLoopThrottle
 from raftkv.transport.tls import listener
 from tests.support.virtual_time import MemoryLoop
 
-# Long computations seem to work for this long between two looks at their clock.
+# Simulated time that a long computation spends between two clock reads.
 _STEP_S = 0.0001
 
-# These are Python's audit events (PEP 578), and what they mean.
+# Python audit events (PEP 578), with descriptions for the failure message.
 _FORBIDDEN = {
     "socket.bind": "listen on a socket",
     "socket.connect": "open a network connection",
@@ -52,7 +52,7 @@ sys.addaudithook(_guard)
 
 
 def _start_audited(thread: threading.Thread, start: Callable[..., None] = threading.Thread.start) -> None:
-    """Raise an audit event of our own, because some releases of Python 3.11 have none for threads."""
+    """Raise a custom audit event, because some releases of Python 3.11 have none for threads."""
     sys.audit("threading.Thread.start")
     start(thread)
 
@@ -77,9 +77,9 @@ pytest_runtest_call = pytest_runtest_teardown = pytest_runtest_setup
 
 @pytest.fixture(autouse=True)
 def _steady_processor() -> Iterator[None]:
-    """Make long computations pause after the same steps on every machine, however busy it is.
+    """Make long computations yield after the same steps on every machine, regardless of load.
 
-    They measure their work with the real clock, and their pauses decide the order in which tasks run.
+    They normally measure their work with the real clock, and their yield points determine the task order.
     """
     clock = count(0.0, _STEP_S).__next__
     with (
@@ -110,13 +110,13 @@ def _finish_the_loop() -> Iterator[None]:
 
 @pytest.fixture
 def loop() -> MemoryLoop:
-    """The test's event loop. An async test runs on it, and a plain test drives it."""
+    """The test's event loop. An async test runs on it, and a synchronous test drives it."""
     return _loop_of_this_test()
 
 
 @pytest.fixture(scope="module")
 def module_loop() -> Iterator[MemoryLoop]:
-    """A loop for fixtures that the plain tests of a module share."""
+    """An event loop for module-scoped fixtures of synchronous tests."""
     loop = MemoryLoop()
     yield loop
     loop.finish()

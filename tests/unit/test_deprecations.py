@@ -1,4 +1,4 @@
-"""The public names of 0.3.0 still work after their renames, with a deprecation warning."""
+"""Tests for the deprecated aliases of public names that were renamed after 0.3.0."""
 
 from __future__ import annotations
 
@@ -36,7 +36,9 @@ def test_name_that_module_never_had_raises_attribute_error(module_name: str, nam
         getattr(importlib.import_module(module_name), name)
 
 
-def test_setbacks_warns_and_returns_background_errors(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deprecated_setbacks_property_warns_and_returns_background_errors(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     errors = {"a watch": raftkv.NoQuorum("no leader")}
     monkeypatch.setattr(raftkv.Client, "background_errors", errors)
     with raftkv.Client("http://127.0.0.1:1") as client, pytest.warns(DeprecationWarning, match="setbacks"):

@@ -1,6 +1,6 @@
-"""raftkv uses no private name of another package, except in the simulator's ``internals.py``.
+"""Tests that raftkv uses no private name of another package, except in the simulator's ``internals.py``.
 
-A private attribute must be defined by raftkv, and by no foreign base class of the class that uses it.
+A private attribute must be defined by raftkv, and by no external base class of the class that uses it.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ EXEMPT = PACKAGE / "sim/world/internals.py"
 
 # Python documents these names.
 DOCUMENTED = {"_asdict", "_current_frames", "_exit", "_fields", "_getframe", "_make", "_replace", "_thread"}
-# APScheduler's ``BaseJobStore`` demands that a store sets these on its jobs, from its own attributes. And no
-# public call tells whether a scheduler has a job's executor, without which it deletes the job.
+# APScheduler's ``BaseJobStore`` requires a store to set these on its jobs, from its own attributes. And no
+# public API reports whether a scheduler has a job's executor, without which it deletes the job.
 DEMANDED = {
     PACKAGE / "contrib/apscheduler.py": {"_alias", "_jobstore_alias", "_scheduler", "_lookup_executor"},
     # No public name tells whether Django runs tests. test_django_isolation.py fails if this one changes.
@@ -37,12 +37,12 @@ def is_private(name: str) -> bool:
 
 @cache
 def nodes_of(tree: ast.AST) -> list[ast.AST]:
-    """Walking the trees takes most of the time, so each is walked only once."""
+    """Return all nodes of ``tree``. The result is cached, because walking trees dominates the run time."""
     return list(ast.walk(tree))
 
 
 def defined(tree: ast.AST) -> set[str]:
-    """The names of its functions, classes and variables, and of the attributes that it sets on ``self``."""
+    """Return the names of the functions, classes, variables and ``self`` attributes defined in ``tree``."""
     names = set()
     for node in nodes_of(tree):
         match node:
@@ -57,22 +57,22 @@ def defined(tree: ast.AST) -> set[str]:
 
 @cache
 def names_of(base: type) -> set[str]:
-    with suppress(OSError, TypeError, SyntaxError):  # it has no source of its own
+    with suppress(OSError, TypeError, SyntaxError):  # no source is available
         return {*vars(base), *defined(ast.parse(inspect.getsource(base)))}
     return set(vars(base))
 
 
 def inherited(node: ast.ClassDef, imported: dict[str, str]) -> set[str]:
-    """The names of its base classes from other packages."""
+    """Return the names that a class inherits from base classes in other packages."""
     names = set()
     for base in node.bases:
         first, dot, rest = ast.unparse(base).partition("[")[0].partition(".")
 
         # Django 6 isn't installed for development.
         if first in imported and not imported[first].startswith("django.tasks."):
-            found = pkgutil.resolve_name(imported[first] + dot + rest)
-            for each in getattr(found, "__mro__", ()):
-                names |= names_of(each)
+            base_class = pkgutil.resolve_name(imported[first] + dot + rest)
+            for ancestor in getattr(base_class, "__mro__", ()):
+                names |= names_of(ancestor)
     return names
 
 
@@ -92,22 +92,22 @@ def foreign_names(tree: ast.Module, own: set[str]) -> Iterator[str]:
             ):
                 if is_private(name) and (name not in own or ast.unparse(owner).partition(".")[0] in imported):
                     yield name
-            case ast.ClassDef() if theirs := set(filter(is_private, inherited(node, imported))):
-                used = {each.attr for each in nodes_of(node) if isinstance(each, ast.Attribute)}
-                yield from (used | defined(node)) & theirs
+            case ast.ClassDef() if inherited_private := set(filter(is_private, inherited(node, imported))):
+                used = {child.attr for child in nodes_of(node) if isinstance(child, ast.Attribute)}
+                yield from (used | defined(node)) & inherited_private
 
 
-def test_the_package_uses_no_private_names_of_others() -> None:
+def test_raftkv_uses_no_private_names_of_other_packages_outside_allowlist() -> None:
     trees = {path: ast.parse(path.read_bytes()) for path in PACKAGE.rglob("*.py") if path != EXEMPT}
-    own = set().union(*map(defined, trees.values()))
-    found = {
+    raftkv_names = set().union(*map(defined, trees.values()))
+    violations = {
         f"{path}: {name}"
         for path, tree in trees.items()
-        for name in foreign_names(tree, own)
+        for name in foreign_names(tree, raftkv_names)
         if name not in DEMANDED.get(path, ())
     }
     nodes_of.cache_clear()
-    assert found == set()
+    assert violations == set()
 
 
 @pytest.mark.parametrize(
@@ -122,5 +122,5 @@ def test_the_package_uses_no_private_names_of_others() -> None:
         "from asyncio import Queue\nclass Mine(Queue[int]):\n def _put(self, item): pass",
     ],
 )
-def test_a_planted_private_name_is_found(source: str) -> None:
+def test_checker_detects_external_private_name_in_sample_code(source: str) -> None:
     assert list(foreign_names(ast.parse(source), own={"_loop", "_put"}))

@@ -1,4 +1,4 @@
-"""The source for pydantic-settings."""
+"""Tests for ``RaftkvSettingsSource``, which loads pydantic-settings fields from keys."""
 
 from __future__ import annotations
 
@@ -58,14 +58,16 @@ def items(values: dict[str, str]) -> dict[str, Item]:
 
 @pytest.mark.parametrize("keys", [("threads", "THREADS"), ("db/port", "db/Port"), ("db/port", "DB/port")])
 @pytest.mark.parametrize("step", [1, -1])
-def test_keys_that_differ_only_in_their_case_are_a_conflict(keys: tuple[str, str], step: int) -> None:
-    given = items(dict.fromkeys(keys[::step], "4"))
+def test_keys_for_same_setting_differing_only_in_case_raise_value_error(
+    keys: tuple[str, str], step: int
+) -> None:
+    conflicting = items(dict.fromkeys(keys[::step], "4"))
     with pytest.raises(ValueError, match="are the same setting"):
-        load(given)
+        load(conflicting)
     assert load(items({"unknown": "1", "UNKNOWN": "2", "threads": "4"})).workers == 4
 
 
-def test_the_order_of_a_dict_does_not_depend_on_the_order_of_writes() -> None:
+def test_dict_field_is_ordered_by_key_not_by_write_order() -> None:
     assert list(load(items({"replicas/us/port": "1", "replicas/eu/port": "2"})).replicas) == ["eu", "us"]
 
 
@@ -90,17 +92,19 @@ def test_the_order_of_a_dict_does_not_depend_on_the_order_of_writes() -> None:
         ({"pair": "[1, 2]"}, "second", 2),
     ],
 )
-def test_keys_become_fields(values: dict[str, str], name: str, expected: object) -> None:
+def test_keys_are_mapped_to_fields_and_decoded_by_field_type(
+    values: dict[str, str], name: str, expected: object
+) -> None:
     assert getattr(load(items(values)), name) == expected
 
 
-def test_case_can_matter() -> None:
+def test_case_sensitive_settings_ignore_key_with_different_case() -> None:
     assert load(items({"Threads": "4"}), case_sensitive=True).workers == 1
 
 
 @pytest.mark.parametrize(("ours", "theirs"), [(0, 0), (0, 1), (1, 0), (1, 1)])
 @pytest.mark.parametrize("is_first", [True, False])
-def test_the_first_source_wins_whichever_alias_is_used(
+def test_first_source_takes_precedence_regardless_of_alias(
     monkeypatch: pytest.MonkeyPatch, ours: int, theirs: int, is_first: bool
 ) -> None:
     """pydantic-settings 2.16.4 merges sources by name, and pydantic then prefers the first alias."""
@@ -114,7 +118,7 @@ def test_the_first_source_wins_whichever_alias_is_used(
     assert settings.db == Database(host="raftkv" if is_first else "environment", port=7)
 
 
-def test_what_is_invalid_is_named() -> None:
+def test_errors_for_invalid_json_and_conflicting_keys_name_the_field() -> None:
     with pytest.raises(ValidationError, match="tags"):
         load(items({"tags": "[not JSON"}))
     for values in ({"db": "{}", "db/port": "1"}, {"db/port": "1", "db": "{}"}):
@@ -122,7 +126,7 @@ def test_what_is_invalid_is_named() -> None:
             load(items(values))
 
 
-async def test_settings_follow_a_view(loop: MemoryLoop) -> None:
+async def test_reloading_settings_from_view_returns_updated_value(loop: MemoryLoop) -> None:
     async with RestNode(loop) as node, AsyncClient(node.url, learn=False) as client:
         await client.put("threads", "9")
         await client.put("app/threads", "2")
@@ -132,13 +136,13 @@ async def test_settings_follow_a_view(loop: MemoryLoop) -> None:
             assert load(view).workers == 3
 
 
-def test_a_prefix_without_a_slash_leaves_out_its_neighbours() -> None:
+def test_prefix_without_trailing_slash_excludes_sibling_keys() -> None:
     keys = {key: Item(key, b"2", 1, 1, 1) for key in ("app/threads", "appraw")}
     assert RaftkvSettingsSource(Settings, keys, "app")() == {"n_workers": "2"}
 
 
 @pytest.mark.parametrize("prefix", ["app/", "app:"])
-def test_the_key_that_equals_the_prefix_is_no_setting(prefix: str) -> None:
+def test_key_equal_to_prefix_is_ignored(prefix: str) -> None:
     class Unnamed(BaseSettings):
         message: str = Field("", validation_alias=AliasChoices(""))
 

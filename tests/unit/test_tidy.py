@@ -1,8 +1,8 @@
-"""The project's own rules, as tests: what the core must not know, no sleeps, no dead links.
+"""Tests for the project's custom lint rules, such as a pure core, no real sleeps and no dead links.
 
-Each rule is a function from a parsed file to complaints (``path:line: what``), and is tried on a small text
-that breaks it: a rule that can't fail is worth nothing. Which package may import which is in pyproject.toml,
-for import-linter.
+Each rule is a function from a parsed file to violations (``path:line: message``). Each also runs on a
+violating sample, to prove that it can fail. The rules for imports between packages are in pyproject.toml, for
+import-linter.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-NAMED_FROM = ("", "raftkv", "tests/unit/scripts")  # pages name files relative to these
+NAMED_FROM = ("", "raftkv", "tests/unit/scripts")  # base directories of file paths in docs
 
-# Law 1. The core imports what holds data or computes on it; all else comes in as an argument.
+# The core imports only data structures and pure computation. Everything else is passed in as an argument.
 # fmt: off
 PURE_STANDARD_LIBRARY = frozenset({
     "__future__", "abc", "array", "bisect", "collections", "contextlib", "dataclasses", "enum", "functools",
@@ -30,7 +30,7 @@ PURE_LIBRARIES = {
     "state_machine": frozenset({"msgpack", "msgspec", "zlib"}),
 }
 # fmt: on
-# Builtins that bring in the world, or differ from process to process (law 10).
+# Builtins that have side effects, or whose results differ between processes.
 IMPURE_BUILTINS = frozenset({"breakpoint", "eval", "exec", "hash", "id", "input", "open", "print"})
 
 # System tests wait for conditions, not for time. Only these files may sleep, for the reasons given.
@@ -56,25 +56,25 @@ class Source:
 
     @cached_property
     def nodes(self) -> list[ast.AST]:
-        """Of the tree: outer ones come before those within them."""
+        """All syntax nodes, parents before their children."""
         return list(ast.walk(self.tree))
 
     @property
     def module(self) -> str:
-        """Dotted name; that of the package for an ``__init__``."""
+        """The dotted module name, or the package name for an ``__init__``."""
         return self.path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
 
     @property
     def room(self) -> str:
-        """The first name below ``raftkv``; empty for the package itself."""
+        """The top-level subpackage or module of ``raftkv``; empty for the package itself."""
         return [*self.module.split("."), ""][1]
 
-    def at(self, line: int, what: str) -> str:
-        return f"{self.path}:{line}: {what}"
+    def at(self, line: int, message: str) -> str:
+        return f"{self.path}:{line}: {message}"
 
 
 def sources(*places: str) -> Iterator[Source]:
-    """The Python files below ``places``, the pages of ``docs``, or single files."""
+    """Yield the Python files under each directory (Markdown pages for ``docs``), or single files."""
     for place in map(ROOT.joinpath, places):
         paths = place.rglob("*.md" if place.name == "docs" else "*.py") if place.is_dir() else [place]
         for path in sorted(paths):
@@ -82,7 +82,7 @@ def sources(*places: str) -> Iterator[Source]:
 
 
 def imports(source: Source) -> Iterator[tuple[int, str]]:
-    """(line, dotted name) of every import, also those within functions and under TYPE_CHECKING."""
+    """Yield (line, dotted name) for every import, including those in functions and under TYPE_CHECKING."""
     for node in source.nodes:
         if isinstance(node, ast.Import):
             yield from ((node.lineno, name.name) for name in node.names)
@@ -93,69 +93,69 @@ def imports(source: Source) -> Iterator[tuple[int, str]]:
                 is_package = source.path.endswith("__init__.py")
                 package = package[: len(package) - node.level + is_package]
                 base = ".".join([*package, base] if base else package)
-            # `from raftkv import errors` names a room, as does `from raftkv.consensus import types` a module.
+            # The imported name may be a module, as in `from raftkv import errors`.
             yield from ((node.lineno, f"{base}.{name.name}") for name in node.names)
 
 
 def impurities(source: Source) -> Iterator[str]:
-    """What the pure packages must not know."""
-    room = source.room
-    if room not in PURE_LIBRARIES:
+    """Report imports and builtin calls that are forbidden in the pure packages."""
+    package = source.room
+    if package not in PURE_LIBRARIES:
         return
-    allowed = PURE_STANDARD_LIBRARY | PURE_LIBRARIES[room] | {"raftkv"}
+    allowed = PURE_STANDARD_LIBRARY | PURE_LIBRARIES[package] | {"raftkv"}
     for line, name in imports(source):
         if name.split(".")[0] not in allowed:
-            yield source.at(line, f"{room} is pure and must not import {name}")
+            yield source.at(line, f"{package} is pure and must not import {name}")
     for line, name in calls(source):
         if name in IMPURE_BUILTINS:
-            yield source.at(line, f"{room} is pure and must not call {name}()")
+            yield source.at(line, f"{package} is pure and must not call {name}()")
 
 
 def calls(source: Source) -> Iterator[tuple[int, str]]:
-    """(line, name) of every call of a plain name."""
+    """Yield (line, name) for every call of an unqualified name."""
     for node in source.nodes:
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
             yield node.lineno, node.func.id
 
 
 def prints(source: Source) -> Iterator[str]:
-    """Only the command line speaks to a person; all else logs."""
+    """Report ``print`` calls outside the CLI. All other code must log."""
     if source.room != "cli" and "print(" in source.text:
         yield from (source.at(line, "print outside cli") for line, name in calls(source) if name == "print")
 
 
 def files_without_tests(source: Source) -> Iterator[str]:
-    """A test file that has lost its content still passes."""
+    """Report test files without tests, which would otherwise pass silently."""
     is_test_file = source.path.rpartition("/")[2].startswith("test_")
     if is_test_file and not re.search(r"\b(test_|Test[A-Z])", source.text):
         yield source.at(1, "a test file without tests")
 
 
 def anchors(page: str) -> set[str]:
-    """What GitHub makes of the headings: lower case, without punctuation, with hyphens for spaces."""
+    """Return GitHub's heading anchors: lower case, without punctuation, with hyphens for spaces."""
     titles = re.findall(r"^#+ (.*)", page, re.MULTILINE)
     return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
 def dead_links(source: Source) -> Iterator[str]:
-    """Links to missing pages or headings, and names of missing files."""
+    """Report links to missing pages or headings, and paths of missing files."""
     page = ROOT / source.path
     for match in re.finditer(r"\]\(([^)\s]+)\)|`((?:[\w.-]+/)+[\w-]+\.(?:py|md|txt))`", source.text):
         link, file = match.groups()
         if file:
-            is_there = any((ROOT / place / file).exists() for place in NAMED_FROM)
+            exists = any((ROOT / place / file).exists() for place in NAMED_FROM)
         else:
             path, _, anchor = link.partition("#")
             target = page.parent / path if path else page
-            is_there = "://" in link or (
+            exists = "://" in link or (
                 target.exists() and (not anchor or anchor in anchors(target.read_text(encoding="utf-8")))
             )
-        if not is_there:
+        if not exists:
             yield source.at(source.text.count("\n", 0, match.start()) + 1, f"there is no {link or file}")
 
 
 def sleeps(source: Source) -> Iterator[str]:
-    """Calls of anything named sleep in real time, except ``sleep(0)``, which only lets other tasks run."""
+    """Report real-time ``sleep`` calls, except ``sleep(0)``, which only yields to other tasks."""
     if source.path.startswith("tests/unit/") or source.path in SLEEPS or "sleep" not in source.text:
         return
     for node in source.nodes:
@@ -166,7 +166,7 @@ def sleeps(source: Source) -> Iterator[str]:
 
 
 def imported_tests(source: Source) -> Iterator[str]:
-    """What several test files share belongs in ``tests/support``."""
+    """Report imports from test files. Shared helpers belong in ``tests/support``."""
     for match in re.finditer(r"^ *(from|import) tests\..*\btest_", source.text, re.MULTILINE):
         yield source.at(source.text.count("\n", 0, match.start()) + 1, "an import from a test file")
 
@@ -194,12 +194,12 @@ RULES: list[tuple[Rule, tuple[str, ...]]] = [
 
 
 @pytest.mark.parametrize(("rule", "places"), RULES, ids=[rule.__name__ for rule, _ in RULES])
-def test_the_project_follows_the_rule(rule: Rule, places: tuple[str, ...]) -> None:
-    found = [complaint for source in sources(*places) for complaint in rule(source)]
-    assert not found, "\n" + "\n".join(found)
+def test_repository_has_no_lint_rule_violations(rule: Rule, places: tuple[str, ...]) -> None:
+    violations = [violation for source in sources(*places) for violation in rule(source)]
+    assert not violations, "\n" + "\n".join(violations)
 
 
-# What each rule must complain of: (rule, path, text).
+# Samples that must be reported: (rule, path, text).
 BROKEN: list[tuple[Rule, str, str]] = [
     (impurities, "raftkv/consensus/node.py", "import asyncio"),
     (impurities, "raftkv/consensus/node.py", "from random import Random"),
@@ -218,7 +218,7 @@ BROKEN: list[tuple[Rule, str, str]] = [
     (imported_tests, "tests/unit/test_x.py", "from tests.unit.state_machine.test_txn import machine"),
 ]
 
-# ... and what none of them may complain of.
+# Samples that must not be reported.
 SOUND: list[tuple[Rule, str, str]] = [
     (
         impurities,
@@ -233,15 +233,14 @@ SOUND: list[tuple[Rule, str, str]] = [
 
 
 @pytest.mark.parametrize(("rule", "path", "text"), BROKEN)
-def test_a_broken_rule_is_found(rule: Rule, path: str, text: str) -> None:
+def test_lint_rule_reports_violating_sample_exactly_once(rule: Rule, path: str, text: str) -> None:
     assert len(list(rule(Source(path, text)))) == 1
 
 
 @pytest.mark.parametrize(("rule", "path", "text"), SOUND)
-def test_sound_code_is_left_alone(rule: Rule, path: str, text: str) -> None:
+def test_lint_rule_accepts_compliant_sample(rule: Rule, path: str, text: str) -> None:
     assert list(rule(Source(path, text))) == []
 
 
-def test_listed_sleeps_exist() -> None:
-    """A justification whose sleep is gone goes too."""
+def test_every_file_in_sleep_allowlist_still_calls_sleep() -> None:
     assert [source.path for source in sources(*SLEEPS) if "sleep(" in source.text] == list(SLEEPS)

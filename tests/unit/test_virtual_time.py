@@ -1,4 +1,4 @@
-"""The event loop of unit tests, and the simulator's connections on it."""
+"""Tests for the virtual-time event loop of unit tests, and its simulated connections."""
 
 from __future__ import annotations
 
@@ -14,25 +14,27 @@ Ends = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 async def connected() -> tuple[Ends, Ends]:
-    """Both ends of a new connection."""
+    """Open a connection, and return its client and server ends."""
     accepted: asyncio.Queue[Ends] = asyncio.Queue()
     server = await asyncio.start_server(lambda *ends: accepted.put_nowait(ends))
     assert isinstance(server, Server)
     return await asyncio.open_connection(port=server.port), await accepted.get()
 
 
-async def test_a_day_passes_at_once(loop: MemoryLoop) -> None:
+async def test_day_long_sleep_advances_virtual_clock_by_a_day(loop: MemoryLoop) -> None:
     before_s = loop.time()
     await asyncio.sleep(86_400)
     assert loop.time() - before_s == pytest.approx(86_400)
 
 
-def test_waiting_for_what_cannot_happen_fails(loop: MemoryLoop) -> None:
+def test_waiting_forever_on_idle_loop_raises_timeout_error(loop: MemoryLoop) -> None:
     with pytest.raises(TimeoutError, match="would hang"):
         loop.run(asyncio.Event().wait())
 
 
-def test_waiting_beside_a_repeating_timer_fails(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_endless_timer_raises_timeout_error_at_event_limit(
+    loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def tick() -> None:
         for _ in itertools.count():
             await asyncio.sleep(1)
@@ -42,12 +44,12 @@ def test_waiting_beside_a_repeating_timer_fails(loop: MemoryLoop, monkeypatch: p
         loop.run(tick())
 
 
-async def test_a_condition_that_never_holds_fails() -> None:
+async def test_until_raises_assertion_error_if_condition_never_holds() -> None:
     with pytest.raises(AssertionError, match="waiting for the impossible"):
         await until(lambda: False, "the impossible")
 
 
-async def test_a_writer_waits_for_a_slow_reader_and_closing_loses_nothing() -> None:
+async def test_drain_blocks_on_slow_reader_and_close_delivers_buffered_data() -> None:
     (_, writer), (reader, other) = await connected()
     data = bytes(range(256)) * (WINDOW_BYTES // 16)
     writer.write(data)
@@ -58,7 +60,7 @@ async def test_a_writer_waits_for_a_slow_reader_and_closing_loses_nothing() -> N
     other.close()
 
 
-async def test_a_waiting_writer_learns_that_the_reader_is_gone() -> None:
+async def test_blocked_writer_gets_connection_reset_when_peer_closes() -> None:
     (_, writer), (_, other) = await connected()
     writer.write(bytes(16 * WINDOW_BYTES))
     other.close()

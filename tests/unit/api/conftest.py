@@ -1,4 +1,4 @@
-"""Fixtures: a server in memory for each test, a connection to it, and its log."""
+"""Fixtures for API tests: an in-memory server, a connection to it, and its captured log."""
 
 from __future__ import annotations
 
@@ -36,6 +36,6 @@ def client(node: RestNode) -> Iterator[Connection]:
 
 @pytest.fixture
 def log_lines() -> Iterator[list[MutableMapping[str, Any]]]:
-    """What the server logged since the test began."""
+    """The server's log records since the test started."""
     with capture_logs() as lines:
         yield lines

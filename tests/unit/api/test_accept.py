@@ -1,4 +1,4 @@
-"""The ``Accept`` header: clients get the raw value, unless they prefer another format."""
+"""Tests for content negotiation with ``Accept``, and for each representation's ETag and cache headers."""
 
 from __future__ import annotations
 
@@ -39,22 +39,22 @@ ENVELOPE = {
 
 
 @pytest.mark.parametrize("accept", RAW.values(), ids=RAW)
-def test_the_value(client: Connection, accept: str) -> None:
+def test_get_returns_raw_value_when_json_is_not_preferred(client: Connection, accept: str) -> None:
     client.request("PUT", "/v1/kv/a", [("Content-Type", "text/plain")], b"blue")
-    for _ in range(2):  # the second time, the header lines are known
+    for _ in range(2):  # the second request hits the header cache
         reply = client.request("GET", "/v1/kv/a", [("Accept", accept)])
         assert (reply.body, reply.headers["content-type"]) == (b"blue", "text/plain")
 
 
 @pytest.mark.parametrize("accept", ENVELOPE.values(), ids=ENVELOPE)
-def test_the_envelope(client: Connection, accept: str) -> None:
+def test_get_returns_json_envelope_when_json_is_preferred(client: Connection, accept: str) -> None:
     client.request("PUT", "/v1/kv/a", body=b"blue")
     for _ in range(2):
         assert client.request("GET", "/v1/kv/a", [("Accept", accept)]).json["value"] == "blue"
 
 
-def test_a_browser_shows_text(client: Connection) -> None:
-    """... and would save it to a file, if it had no type. Programs get it as what it is."""
+def test_untyped_text_value_is_served_as_text_plain_only_to_browsers(client: Connection) -> None:
+    """A browser would download ``application/octet-stream`` instead of displaying it."""
     client.request("PUT", "/v1/kv/text", body="żółw".encode())
     client.request("PUT", "/v1/kv/bytes", body=b"\xff")
     client.request("PUT", "/v1/kv/zeros", body=b"\0")
@@ -68,7 +68,7 @@ def test_a_browser_shows_text(client: Connection) -> None:
             assert client.request("GET", f"/v1/kv/{key}", browser).headers["content-type"] == octets
 
 
-def test_several_lines_are_one_list(client: Connection) -> None:
+def test_multiple_accept_headers_are_combined_into_single_list(client: Connection) -> None:
     client.request("PUT", "/v1/kv/a", body=b"blue")
     lines: Headers = [("Accept", "*/*;q=0.1"), ("Accept", "application/json")]
     assert client.request("GET", "/v1/kv/a", lines).json["value"] == "blue"
@@ -79,35 +79,35 @@ def test_several_lines_are_one_list(client: Connection) -> None:
 FORMS = [[], [("Accept", "application/json")], [("Accept", "application/msgpack")], [("Accept", "text/html")]]
 
 
-def test_forms_of_one_url_have_tags_of_their_own(client: Connection) -> None:
-    """A browser asks by the tag of whatever it has kept, and takes that for the answer if it still holds."""
+def test_each_representation_has_distinct_etag_usable_in_write_conditions(client: Connection) -> None:
+    """A browser revalidates with the ETag of whichever representation it has cached, and reuses it on 304."""
     client.request("PUT", "/v1/kv/a", body=b"blue")
     tags = [client.request("GET", "/v1/kv/a", accept).headers["etag"] for accept in FORMS]
     assert len(set(tags)) == len(FORMS)
-    for accept, own in zip(FORMS, tags, strict=True):
+    for accept, matching_tag in zip(FORMS, tags, strict=True):
         for tag in tags:
-            kept = client.request("GET", "/v1/kv/a", [*accept, ("If-None-Match", tag)])
-            assert kept.status == (304 if tag == own else 200)
-    for tag in tags:  # a write is about the key: any of them says at which revision it was read
+            reply = client.request("GET", "/v1/kv/a", [*accept, ("If-None-Match", tag)])
+            assert reply.status == (304 if tag == matching_tag else 200)
+    for tag in tags:  # writes compare only the revision, which every ETag contains
         assert client.request("PUT", "/v1/kv/a", [("If-None-Match", tag)], b"red").status == 412
     assert client.request("PUT", "/v1/kv/a", [("If-Match", tags[1])], b"red").status == 200
     assert client.request("PUT", "/v1/kv/a", [("If-Match", tags[1])], b"red").status == 412
 
 
 @pytest.mark.parametrize("changed", ['W/"{}"', '"{}-gzip"', '"{}--gzip"', '"{}-br"', 'W/"{}-zstd"'])
-def test_a_tag_that_a_compressing_proxy_has_changed_means_the_same(client: Connection, changed: str) -> None:
+def test_etag_rewritten_by_compressing_proxy_still_matches(client: Connection, changed: str) -> None:
     client.request("PUT", "/v1/kv/a", body=b"blue")
-    for own in FORMS:
-        tag = changed.format(client.request("GET", "/v1/kv/a", own).headers["etag"].strip('"'))
+    for original_accept in FORMS:
+        tag = changed.format(client.request("GET", "/v1/kv/a", original_accept).headers["etag"].strip('"'))
         for accept in FORMS:
-            kept = client.request("GET", "/v1/kv/a", [*accept, ("If-None-Match", tag)])
-            assert kept.status == (304 if accept == own else 200)
+            reply = client.request("GET", "/v1/kv/a", [*accept, ("If-None-Match", tag)])
+            assert reply.status == (304 if accept == original_accept else 200)
         assert client.request("PUT", "/v1/kv/a", [("If-Match", tag)], b"red").status == 200
         assert client.request("PUT", "/v1/kv/a", [("If-Match", tag)], b"red").status == 412
 
 
-def test_what_is_kept_is_told_apart(client: Connection) -> None:
-    """... by proxies, which may keep answers too."""
+def test_key_response_has_vary_accept_and_no_cache_headers(client: Connection) -> None:
+    """Proxies may cache responses too, and must distinguish the representations."""
     client.request("PUT", "/v1/kv/a", body=b"blue")
     for headers in ([], [("Accept", "application/json")], [("If-None-Match", '"1"')]):
         reply = client.request("GET", "/v1/kv/a", headers)
@@ -116,7 +116,7 @@ def test_what_is_kept_is_told_apart(client: Connection) -> None:
 
 
 @pytest.mark.parametrize("target", ["/v1/kv/missing", "/v1/leases/9", "/v1/kv?limit=x", "/unknown"])
-def test_no_proxy_keeps_an_error(client: Connection, target: str) -> None:
+def test_error_response_has_no_cache_header(client: Connection, target: str) -> None:
     for method in ("GET", "HEAD", "PATCH"):
         reply = client.request(method, target)
         assert reply.status >= 400
@@ -141,7 +141,9 @@ MSGPACK = "application/msgpack"
         ("text/html", JSON, JSON),
     ],
 )
-def test_documents(client: Connection, accept: str, sent: str, answered: str) -> None:
+def test_txn_response_format_follows_accept_and_defaults_to_request_format(
+    client: Connection, accept: str, sent: str, answered: str
+) -> None:
     body = b'{"then": []}' if sent == JSON else b"\x81\xa4then\x90"
     reply = client.request("POST", "/v1/txn", [("Accept", accept), ("Content-Type", sent)], body)
     assert (reply.status, reply.headers["content-type"]) == (200, answered)
@@ -157,12 +159,14 @@ def test_documents(client: Connection, accept: str, sent: str, answered: str) ->
         ("application/x-ndjson;q=0", "text/event-stream; charset=utf-8"),
     ],
 )
-def test_streams(client: Connection, accept: str, kind: str) -> None:
+def test_watch_uses_server_sent_events_unless_ndjson_is_preferred(
+    client: Connection, accept: str, kind: str
+) -> None:
     reply = client.request("HEAD", "/v1/watch?key=a", [("Accept", accept)])
     assert (reply.status, reply.headers["content-type"]) == (200, kind)
 
 
-def test_the_parts_of_a_header() -> None:
+def test_media_ranges_are_parsed_leniently_and_ranked_by_q_value() -> None:
     assert parse_media_ranges("a/b;x=1;Q = .5 , , */*;q=1.;y, c/*;q=7") == (
         MediaRange("a/b", 0.5),
         MediaRange("*/*", 1.0),

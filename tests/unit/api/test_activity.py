@@ -1,4 +1,4 @@
-"""``GET /v1/activity``: each request counts once, for its user, client and prefixes, in bounded memory."""
+"""Tests for ``GET /v1/activity``: request counts by user, client and prefix, and the slow request log."""
 
 from __future__ import annotations
 
@@ -53,18 +53,18 @@ def report(node: RestNode) -> Any:
     return json.loads(send(node, "GET", "/v1/activity").body)
 
 
-def end(kept: RequestStats, key: bytes, address: str = "", *, record: AuditRecord | None = None) -> bool:
-    """End a request, and return whether it was looked at."""
+def end(stats: RequestStats, key: bytes, address: str = "", *, record: AuditRecord | None = None) -> bool:
+    """Record a finished request, and return whether it was sampled."""
     record = record or AuditRecord("", "PUT", "/", started_at_s=perf_counter() + 3600)
-    if (weight := kept.sample_request(record.started_at_s)) is not None:
-        facts: Any = {
+    if (weight := stats.sample_request(record.started_at_s)) is not None:
+        fields: Any = {
             "request": "PUT",
             "status": 200,
             "is_read": False,
             "is_long_running": False,
             "forwarded_for": "",
         }
-        kept.record_request(record, weight, address=address, key=key, **facts)
+        stats.record_request(record, weight, address=address, key=key, **fields)
     return weight is not None
 
 
@@ -88,18 +88,18 @@ ETCD_PUT = {"key": "YS9iL2s=", "value": "dg=="}
     ],
 )
 @pytest.mark.usefixtures("all_are_slow")
-def test_each_kind_of_request_counts_once(
+def test_request_is_counted_once_per_user_client_and_prefix(
     node: RestNode, method: str, path: str, body: Any, prefixes: dict[str, int]
 ) -> None:
     assert send(node, method, path, body, [*ROOT, ("X-Forwarded-For", "10.0.0.7")]).status in (200, 201, 404)
-    found = report(node)
+    activity = report(node)
     requests = max(prefixes.values())
-    assert found["prefixes"] == prefixes
-    assert (found["users"], found["clients"]) == ({"root": requests}, {"10.0.0.7": requests})
-    assert [each["key"].startswith(next(iter(prefixes))) for each in found["slow"]] == [True] * requests
+    assert activity["prefixes"] == prefixes
+    assert (activity["users"], activity["clients"]) == ({"root": requests}, {"10.0.0.7": requests})
+    assert [entry["key"].startswith(next(iter(prefixes))) for entry in activity["slow"]] == [True] * requests
 
 
-async def test_calls_on_a_socket_count(loop: MemoryLoop) -> None:
+async def test_websocket_calls_are_counted_by_key_prefix(loop: MemoryLoop) -> None:
     async with RestNode(loop) as node, AsyncClient(node.url) as client:
         for number in range(20):
             await client.put(f"a/{number}", "v")
@@ -111,31 +111,33 @@ async def test_calls_on_a_socket_count(loop: MemoryLoop) -> None:
     ("header", "client"),
     [("1.1.1.1, 10.0.0.7, 10.9.0.1", "10.0.0.7"), ("nonsense", "127.0.0.1"), ("", "127.0.0.1")],
 )
-def test_only_trusted_proxies_name_the_client(node: RestNode, header: str, client: str) -> None:
+def test_client_is_last_untrusted_forwarded_address_or_else_socket_peer(
+    node: RestNode, header: str, client: str
+) -> None:
     send(node, "GET", "/v1/kv/k", headers=[*ROOT, ("X-Forwarded-For", header)])
     assert report(node)["clients"] == {client: 1}
 
 
-async def test_the_zone_of_a_forwarded_address_is_dropped() -> None:
-    kept = RequestStats("n1", NodeMetrics(), ["10.9.0.1"])
-    facts: Any = {"request": "PUT", "status": 200, "is_read": False, "is_long_running": False, "key": None}
+async def test_ipv6_zone_is_stripped_from_forwarded_address() -> None:
+    stats = RequestStats("n1", NodeMetrics(), ["10.9.0.1"])
+    fields: Any = {"request": "PUT", "status": 200, "is_read": False, "is_long_running": False, "key": None}
     record = AuditRecord("", "PUT", "/")
-    assert kept.sample_request(record.started_at_s) == 1
-    kept.record_request(record, 1, address="10.9.0.1", forwarded_for="fe80::1%any text", **facts)
-    assert kept.get_top_counts("clients") == {"fe80::1": 1}
+    assert stats.sample_request(record.started_at_s) == 1
+    stats.record_request(record, 1, address="10.9.0.1", forwarded_for="fe80::1%any text", **fields)
+    assert stats.get_top_counts("clients") == {"fe80::1": 1}
 
 
-def test_a_client_cannot_hide(loop: MemoryLoop) -> None:
+def test_forwarding_headers_from_untrusted_client_do_not_change_counted_address(loop: MemoryLoop) -> None:
     with closing(RestNode(loop, root_token=ROOT_TOKEN)) as node:
         writer = create_accounts(node).headers["writer"]
         send(node, "PUT", "/v1/kv/k", 1, [*writer, ("X-Forwarded-For", "1.1.1.1")])
         send(node, "PUT", "/v1/kv/k", 1, [*writer, (FORWARDED_HEADER, "1.1.1.1")])
-        found = report(node)
-    assert (found["users"], found["clients"]) == ({"writer": 1, "(none)": 1}, {"127.0.0.1": 2})
+        activity = report(node)
+    assert (activity["users"], activity["clients"]) == ({"writer": 1, "(none)": 1}, {"127.0.0.1": 2})
 
 
 @pytest.mark.usefixtures("all_are_slow")
-def test_waiting_by_design_is_not_slow(node: RestNode) -> None:
+def test_long_polls_and_watches_are_not_listed_as_slow_requests(node: RestNode) -> None:
     lease = json.loads(send(node, "POST", "/v1/leases", {"ttl": "60s"}).body)["lease"]
     send(node, "GET", "/v1/kv/a/k?wait=1s&since=0")
     assert send(node, "POST", "/v1/locks/a%2Fl?wait=1s", {"lease": lease}).status < 300
@@ -144,13 +146,13 @@ def test_waiting_by_design_is_not_slow(node: RestNode) -> None:
     stream.event()
     stream.close()
     node.wait(lambda: node.is_idle)
-    found = report(node)
-    assert found["nodes"] == {"n1": 5}
-    assert [each["request"] for each in found["slow"]] == ["POST /v1/leases"]
+    activity = report(node)
+    assert activity["nodes"] == {"n1": 5}
+    assert [entry["request"] for entry in activity["slow"]] == ["POST /v1/leases"]
 
 
 @pytest.mark.usefixtures("all_are_slow")
-def test_metrics_and_status_have_no_key_and_no_user(node: RestNode) -> None:
+def test_key_and_user_names_appear_in_activity_but_not_in_metrics_or_status(node: RestNode) -> None:
     node.service.status_report = dict(LEADER_STATUS)
     send(node, "PUT", "/v1/kv/hidden/k", 1, create_accounts(node).headers["everywhere"])
     for path, is_shown in (("/v1/activity", True), ("/metrics", False), ("/v1/status", False)):
@@ -161,66 +163,74 @@ def test_metrics_and_status_have_no_key_and_no_user(node: RestNode) -> None:
 
 @pytest.mark.parametrize("token", [None, ROOT_TOKEN])
 @pytest.mark.usefixtures("all_are_slow")
-def test_a_forwarded_request_counts_where_it_arrived(loop: MemoryLoop, token: str | None) -> None:
+def test_request_forwarded_to_another_group_is_counted_only_on_entry_node(
+    loop: MemoryLoop, token: str | None
+) -> None:
     with closing(Groups(loop, token)) as groups:
         groups.move("g2")
         loop.skip(70)
         assert groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"v").status == 201
-        found = json.loads(groups.ask(groups.other, "GET", "/v1/activity").body)
-        assert (found["prefixes"][KEY], found["nodes"]["g1/n1"], found["warnings"]) == (1, 1, [])
-        assert [each["node"] for each in found["slow"] if each["key"] == KEY] == ["g1/n1"]
+        activity = json.loads(groups.ask(groups.other, "GET", "/v1/activity").body)
+        assert (activity["prefixes"][KEY], activity["nodes"]["g1/n1"], activity["warnings"]) == (1, 1, [])
+        assert [entry["node"] for entry in activity["slow"] if entry["key"] == KEY] == ["g1/n1"]
 
         groups.other.close()
-        found = json.loads(groups.ask(groups.home, "GET", "/v1/activity").body)
-        assert found["prefixes"][KEY] == 1
-        assert [f"{groups.other.url} of group g2 are missing" in each for each in found["warnings"]] == [True]
+        activity = json.loads(groups.ask(groups.home, "GET", "/v1/activity").body)
+        assert activity["prefixes"][KEY] == 1
+        assert [
+            f"{groups.other.url} of group g2 are missing" in warning for warning in activity["warnings"]
+        ] == [True]
 
 
-async def test_a_flood_stays_visible_in_noise_and_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sampling_finds_busiest_prefix_and_client_with_bounded_memory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(request_stats, "perf_counter", asyncio.get_running_loop().time)
-    kept = RequestStats("n1", NodeMetrics(), ())
-    looked_at = 0
+    stats = RequestStats("n1", NodeMetrics(), ())
+    sampled_count = 0
     for number in range(120_000):
         # The flood begins late, and has a regular pattern.
         if number >= 40_000 and number % 4 == 0:
-            looked_at += end(kept, b"flood/%d/k" % number, "10.0.0.7")
+            sampled_count += end(stats, b"flood/%d/k" % number, "10.0.0.7")
         else:
-            looked_at += end(kept, b"%d/%s/" % (number, b"\xff" * 500), f"noise {number}")
-    assert looked_at < 2_000
-    assert kept.count_recent_requests() == pytest.approx(120_000, rel=0.01)
+            sampled_count += end(stats, b"%d/%s/" % (number, b"\xff" * 500), f"noise {number}")
+    assert sampled_count < 2_000
+    assert stats.count_recent_requests() == pytest.approx(120_000, rel=0.01)
     for kind, name in (("prefixes", "flood/"), ("clients", "10.0.0.7")):
-        assert next(iter(kept.get_top_counts(kind).items())) == (name, pytest.approx(20_000, rel=0.25))
+        assert next(iter(stats.get_top_counts(kind).items())) == (name, pytest.approx(20_000, rel=0.25))
     for kind in DIMENSIONS:
-        assert all(len(slot.counts_by_dimension[kind]) <= 200 for slot in kept._buckets)
-        assert max(map(len, kept.get_top_counts(kind))) <= 128
+        assert all(len(slot.counts_by_dimension[kind]) <= 200 for slot in stats._buckets)
+        assert max(map(len, stats.get_top_counts(kind))) <= 128
     await asyncio.sleep(50)
-    assert kept.count_recent_requests()
+    assert stats.count_recent_requests()
     await asyncio.sleep(11)
-    assert (kept.count_recent_requests(), kept.get_top_counts("prefixes")) == (0, {})
+    assert (stats.count_recent_requests(), stats.get_top_counts("prefixes")) == (0, {})
 
-    # After the flood, each request counts again, and only for itself.
+    # After the flood, every request is sampled again, with a weight of 1.
     for _ in range(3):
-        end(kept, b"quiet/k")
-    assert kept.get_top_counts("prefixes") == {"quiet/": 3}
+        end(stats, b"quiet/k")
+    assert stats.get_top_counts("prefixes") == {"quiet/": 3}
 
 
-async def test_slow_requests_are_kept_outside_of_the_sample_but_only_a_few() -> None:
-    kept = RequestStats("n1", NodeMetrics(), ())
+async def test_slow_requests_bypass_sampling_but_are_rate_limited_and_capped() -> None:
+    stats = RequestStats("n1", NodeMetrics(), ())
     for _ in range(10_000):
-        end(kept, b"fast")
+        end(stats, b"fast")
     for age_s in [1000] * 50 + [9000]:
-        end(kept, b"%d" % age_s, record=AuditRecord("", "", "", started_at_s=perf_counter() - age_s))
-    assert [each.key for each in kept.slow_requests] == ["1000"] * 5 + ["9000"]
+        end(stats, b"%d" % age_s, record=AuditRecord("", "", "", started_at_s=perf_counter() - age_s))
+    assert [entry.key for entry in stats.slow_requests] == ["1000"] * 5 + ["9000"]
     for _ in range(2 * MAX_SLOW_REQUESTS):
         await asyncio.sleep(1)
-        end(kept, b"k", record=AuditRecord("", "", "", started_at_s=perf_counter() - 1))
-    assert len(kept.slow_requests) == MAX_SLOW_REQUESTS
+        end(stats, b"k", record=AuditRecord("", "", "", started_at_s=perf_counter() - 1))
+    assert len(stats.slow_requests) == MAX_SLOW_REQUESTS
 
 
-async def test_the_time_is_split_into_phases(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_request_duration_is_split_into_login_commit_and_busy_phases(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(request_stats, "perf_counter", lambda: 11.0)
     histograms = NodeMetrics()
     histograms.loop_stalls += [(1.0, 2.0), (10.2, 10.4)]
-    kept = RequestStats("n1", histograms, ())
-    end(kept, b"k", record=AuditRecord("", "", "", started_at_s=10.0, phase_end_times=(("login", 10.25),)))
-    assert kept.slow_requests[0].phases_ms == {"commit": 600, "busy": 200, "login": 200}
+    stats = RequestStats("n1", histograms, ())
+    end(stats, b"k", record=AuditRecord("", "", "", started_at_s=10.0, phase_end_times=(("login", 10.25),)))
+    assert stats.slow_requests[0].phases_ms == {"commit": 600, "busy": 200, "login": 200}

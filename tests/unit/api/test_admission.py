@@ -1,4 +1,4 @@
-"""REST and etcd's API admit a user's requests by the same rules."""
+"""Tests for request admission: the REST and etcd APIs share credential checks and per-user limits."""
 
 from __future__ import annotations
 
@@ -43,7 +43,9 @@ def limit(node: RestNode, user: str, **limits: int) -> None:
 
 
 @in_each_api
-def test_all_apis_use_up_the_same_rate(node: RestNode, accounts: Accounts, sent: Sent) -> None:
+def test_rest_and_etcd_requests_share_per_user_rate_limit(
+    node: RestNode, accounts: Accounts, sent: Sent
+) -> None:
     limit(node, "everywhere", requests_per_s=2)
     method, path, body = sent
     user = accounts.headers["everywhere"]
@@ -54,9 +56,10 @@ def test_all_apis_use_up_the_same_rate(node: RestNode, accounts: Accounts, sent:
 
 
 @pytest.mark.parametrize("sent", [PUT, ETCD_PUT, ("GET", "/metrics", b"")])
-def test_a_node_that_is_behind_can_check_no_new_token(node: RestNode, sent: Sent) -> None:
+def test_lagging_node_returns_503_for_unknown_token(node: RestNode, sent: Sent) -> None:
     method, path, body = sent
-    node.service.staleness, node.service.barrier_error = 60_000.0, make_replica_lag_error(None)
+    node.service.staleness = 60_000.0
+    node.service.barrier_error = make_replica_lag_error(None)
     with Connection(node) as client:
         reply = client.request(method, path, bearer("unknown here"), body)
 
@@ -66,8 +69,10 @@ def test_a_node_that_is_behind_can_check_no_new_token(node: RestNode, sent: Sent
 
 
 @in_each_api
-def test_a_node_that_was_just_cut_off_rejects_no_new_token(node: RestNode, sent: Sent) -> None:
-    """The others acknowledge a new token without waiting for a node to which they have no connection."""
+def test_newly_partitioned_node_returns_503_instead_of_401_for_unknown_token(
+    node: RestNode, sent: Sent
+) -> None:
+    """The other nodes acknowledge a new token without waiting for a disconnected node."""
     method, path, body = sent
     token = bearer(f"raftkv~new~{'0' * 12}~{'a' * 43}")
     with Connection(node) as client:
@@ -77,19 +82,19 @@ def test_a_node_that_was_just_cut_off_rejects_no_new_token(node: RestNode, sent:
         assert client.request(method, path, token, body).status == 503
 
 
-def test_a_slow_check_of_credentials_leaves_time_to_catch_up(
+def test_slow_authentication_does_not_exhaust_read_barrier_deadline(
     node: RestNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     time_left_s = []
 
-    async def find_slowly(*_: object) -> None:
+    async def authenticate_slowly(*_: object) -> None:
         await asyncio.sleep(1.0)
         raise Unauthenticated("the password is wrong")
 
     async def barrier(deadline: float) -> None:
         time_left_s.append(deadline - asyncio.get_running_loop().time())
 
-    monkeypatch.setattr(HttpCredentials, "authenticate", find_slowly)
+    monkeypatch.setattr(HttpCredentials, "authenticate", authenticate_slowly)
     monkeypatch.setattr(node.service, "read_barrier", barrier)
     with Connection(node) as client:
         assert client.request("GET", "/v1/status", [("Authorization", "Basic YTpi")]).status == 401
@@ -97,7 +102,7 @@ def test_a_slow_check_of_credentials_leaves_time_to_catch_up(
 
 
 @in_each_api
-def test_a_client_that_leaves_before_it_is_counted_keeps_no_connection(
+def test_disconnect_during_admission_does_not_leak_user_connection_slot(
     node: RestNode, accounts: Accounts, monkeypatch: pytest.MonkeyPatch, sent: Sent
 ) -> None:
     limit(node, "everywhere", connections=1)

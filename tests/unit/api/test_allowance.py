@@ -1,4 +1,4 @@
-"""The order in which large reads get memory."""
+"""Tests for the order in which large reads reserve memory."""
 
 from __future__ import annotations
 
@@ -17,13 +17,14 @@ from tests.support.virtual_time import settle
 MIB = 1 << 20
 
 
-async def test_smaller_requests_do_not_overtake_and_one_that_leaves_makes_way() -> None:
+async def test_smaller_reservation_queues_behind_large_waiter_until_waiter_is_cancelled() -> None:
     budget = RequestMemoryBudget(8 * MIB)
     pool = budget.client_pool
     first, huge, second, third = (RequestMemoryTracker(budget) for _ in range(4))
     first.reserve(2 * MIB)
     waits = [
-        asyncio.create_task(each.wait_and_reserve(size)) for each, size in ((huge, 9 * MIB), (second, MIB))
+        asyncio.create_task(tracker.wait_and_reserve(size))
+        for tracker, size in ((huge, 9 * MIB), (second, MIB))
     ]
     await settle()
     with pytest.raises(MemoryUnavailableError):
@@ -35,7 +36,7 @@ async def test_smaller_requests_do_not_overtake_and_one_that_leaves_makes_way() 
     assert pool.reserved_bytes == 3 * MIB
 
 
-async def test_a_request_that_has_memory_never_waits_and_a_huge_one_runs_alone() -> None:
+async def test_existing_reservation_grows_without_waiting_and_oversized_request_runs_alone() -> None:
     budget = RequestMemoryBudget(8 * MIB)
     pool = budget.client_pool
     first = RequestMemoryTracker(budget)

@@ -1,4 +1,4 @@
-"""The audit log: every request, and no secret."""
+"""Tests for the audit log: record contents, omission of secrets, and lost records."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def node(loop: MemoryLoop, tmp_path: Path) -> Iterator[RestNode]:
 
 @pytest.fixture
 def records(node: RestNode, tmp_path: Path) -> Callable[[], list[dict[str, Any]]]:
-    """Close the node, and return what it has written."""
+    """A function that closes the audit log and returns its records."""
 
     def read() -> list[dict[str, Any]]:
         assert node._audit is not None
@@ -41,17 +41,19 @@ def records(node: RestNode, tmp_path: Path) -> Callable[[], list[dict[str, Any]]
     return read
 
 
-def test_a_record_says_how_long_its_request_took(
+def test_audit_record_includes_request_duration(
     node: RestNode, records: Callable[[], list[dict[str, Any]]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(audit, "perf_counter", lambda: time.perf_counter() + 3600)
     with Connection(node) as client:
         client.request("PUT", "/v1/kv/k", bearer(ROOT_TOKEN), VALUE)
         client.request("POST", "/v3/kv/range", bearer(ROOT_TOKEN), b'{"key": "aw=="}')
-    assert [each["duration_ms"] // 3_600_000 for each in records()] == [1] * 2
+    assert [record["duration_ms"] // 3_600_000 for record in records()] == [1] * 2
 
 
-def test_it_says_who_did_what(node: RestNode, records: Callable[[], list[dict[str, Any]]]) -> None:
+def test_audit_log_records_user_request_and_status_without_secrets(
+    node: RestNode, records: Callable[[], list[dict[str, Any]]]
+) -> None:
     accounts = create_accounts(node)
     writer = accounts.headers["writer"]
     admin = accounts.headers["admin"]
@@ -72,9 +74,12 @@ def test_it_says_who_did_what(node: RestNode, records: Callable[[], list[dict[st
         assert client.request("GET", "/livez").status == 200
         stream = Stream(node, "?key=k", admin)
         assert stream.event()["event"] == "progress"
-    found = records()
+    logged = records()
     stream.close()
-    assert [(each["user"], each["method"], each["path"], each["status"], each["code"]) for each in found] == [
+    assert [
+        (record["user"], record["method"], record["path"], record["status"], record["code"])
+        for record in logged
+    ] == [
         *[("writer", "PUT", "/v1/kv/k", status, None) for status in (201, 200, 200)],
         ("writer", "PUT", "/v1/kv/x%2Fy", 403, "permission_denied"),
         ("writer", "PUT", "/v1/kv//x%20y", 403, "permission_denied"),
@@ -86,18 +91,20 @@ def test_it_says_who_did_what(node: RestNode, records: Callable[[], list[dict[st
         ("admin", "POST", "/v1/tokens", 201, None),
         ("admin", "GET", "/v1/watch", 200, None),
     ]
-    assert [each["query"] for each in found if each["query"]] == ["prefix=a&limit=5", "key=k"]
-    (batch,) = (each for each in found if "operations" in each)
+    assert [record["query"] for record in logged if record["query"]] == ["prefix=a&limit=5", "key=k"]
+    (batch,) = (record for record in logged if "operations" in record)
     assert (batch["operations"], batch["more_operations"]) == (["write:k", "read:a"], 0)
-    assert found[0]["credential"].startswith("token writer~")
-    assert {(each["node"], each["client"]) for each in found} == {("n1", "127.0.0.1")}
-    text = json.dumps(found)
+    assert logged[0]["credential"].startswith("token writer~")
+    assert {(record["node"], record["client"]) for record in logged} == {("n1", "127.0.0.1")}
+    text = json.dumps(logged)
     assert "secret" not in text
     assert not any(headers[0][1].split()[1] in text for headers in accounts.headers.values())
     assert "raftkv~" not in text
 
 
-async def test_strangers_cannot_fill_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_flood_of_unauthenticated_requests_keeps_log_small_and_counts_dropped_records(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("time.monotonic", lambda: 7.0)
     file = tmp_path / "audit.log"
     log = AuditLog(file, "n1")
@@ -108,19 +115,18 @@ async def test_strangers_cannot_fill_the_disk(tmp_path: Path, monkeypatch: pytes
     assert json.loads(file.read_text().splitlines()[-1]) == {"node": "n1", "lost_records": 900}
 
 
-async def test_a_log_that_cannot_be_written_delays_nothing(
+async def test_unwritable_audit_log_drops_records_and_reports_count_after_recovery(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """... and says how much is missing."""
     monkeypatch.setattr(audit, "_MAX_BUFFERED_BYTES", 1_000)
     file = tmp_path / "logs" / "audit.log"
     log = AuditLog(file, "n1")
     with pytest.raises(OSError, match="No such file"):
         log.check_writable()
 
-    def write(number: int) -> None:
-        for each in range(number):
-            log.write(AuditRecord("", "GET", f"/{each}"), 200)
+    def write(count: int) -> None:
+        for index in range(count):
+            log.write(AuditRecord("", "GET", f"/{index}"), 200)
 
     with capture_logs() as lines:
         write(20)
@@ -136,7 +142,7 @@ async def test_a_log_that_cannot_be_written_delays_nothing(
     assert file.stat().st_mode & 0o777 == 0o600
 
 
-def test_calls_of_etcd_say_what_they_name(
+def test_etcd_calls_are_audited_with_identifiers_but_no_passwords_or_values(
     node: RestNode, records: Callable[[], list[dict[str, Any]]]
 ) -> None:
     calls = [
@@ -156,6 +162,6 @@ def test_calls_of_etcd_say_what_they_name(
                 == 200
             )
         client.request("POST", "/v3/kv/put", [("Origin", "http://other.example")], b"{}")
-    *accepted, of_other_site = records()
-    assert [each["query"] for each in accepted] == [query for *_, query in calls]
-    assert (of_other_site["path"], of_other_site["status"]) == ("/v3/kv/put", 403)
+    *accepted, cross_origin = records()
+    assert [record["query"] for record in accepted] == [query for *_, query in calls]
+    assert (cross_origin["path"], cross_origin["status"]) == ("/v3/kv/put", 403)

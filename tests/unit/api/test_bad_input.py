@@ -1,4 +1,4 @@
-"""Requests that are too large, malformed or not HTTP get a clear error, and don't harm the node."""
+"""Tests that oversized, malformed and non-HTTP requests get a clear error, and don't harm the node."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def refused_by_aiohttp(client: Connection) -> None:
 # -- too large -------------------------------------------------------------------------------------------
 
 
-def test_keys_up_to_the_limit(node: RestNode, client: Connection) -> None:
+def test_key_at_size_limit_is_accepted_and_longer_key_gets_413(node: RestNode, client: Connection) -> None:
     longest = LIMITS.max_key_bytes
     for method in ("PUT", "GET", "DELETE"):
         assert client.request(method, "/v1/kv/" + "k" * longest).status in (200, 201)
@@ -56,7 +56,7 @@ def test_keys_up_to_the_limit(node: RestNode, client: Connection) -> None:
             refused(client, 413, "too_large", method)
 
 
-def test_values_up_to_the_limit(client: Connection) -> None:
+def test_value_at_size_limit_is_accepted_and_larger_value_gets_413(client: Connection) -> None:
     largest = b"v" * LIMITS.max_value_bytes
     assert client.request("PUT", "/v1/kv/a", body=largest).status == 201
     assert client.request("PUT", "/v1/kv/b", CHUNKED, chunked(largest[:100], largest[100:])).status == 201
@@ -67,8 +67,7 @@ def test_values_up_to_the_limit(client: Connection) -> None:
     assert client.request("GET", "/v1/kv/b").body == largest
 
 
-def test_a_body_without_end_is_not_gathered(node: RestNode) -> None:
-    """Refused as soon as it is over the limit, while the client still sends."""
+def test_oversized_chunked_body_gets_413_before_final_chunk(node: RestNode) -> None:
     with Connection(node) as client:
         client.send(request_bytes("PUT", "/v1/kv/a", CHUNKED, b""))
         client.send(b"1000\r\n" + b"v" * 0x1000 + b"\r\n")
@@ -77,18 +76,18 @@ def test_a_body_without_end_is_not_gathered(node: RestNode) -> None:
         refused(client, 413, "too_large")
 
 
-def test_a_large_length_is_refused_before_the_body_comes(node: RestNode) -> None:
+def test_oversized_content_length_gets_413_before_body_is_sent(node: RestNode) -> None:
     with Connection(node) as client:
         client.send(request_bytes("PUT", "/v1/kv/a", [("Content-Length", "99999999999")]))
         refused(client, 413, "too_large")
 
 
-def test_a_body_of_a_delete_has_the_same_limit(client: Connection) -> None:
+def test_delete_body_over_value_size_limit_gets_413(client: Connection) -> None:
     client.send(request_bytes("DELETE", "/v1/kv/a", [], b"v" * (LIMITS.max_value_bytes + 1)))
     refused(client, 413, "too_large", "DELETE")
 
 
-def test_a_value_may_be_as_large_as_a_request(loop: MemoryLoop) -> None:
+def test_value_may_fill_entire_request_size_limit(loop: MemoryLoop) -> None:
     node = RestNode(loop, replace(LIMITS, max_value_bytes=1000, max_request_bytes=1000))
     with Connection(node) as client:
         for headers, body in (([], b"v" * 1000), (CHUNKED, chunked(b"v" * 1000))):
@@ -98,14 +97,14 @@ def test_a_value_may_be_as_large_as_a_request(loop: MemoryLoop) -> None:
     node.close()
 
 
-def test_the_longest_key_fits_into_a_request_line(loop: MemoryLoop) -> None:
+def test_longest_percent_encoded_key_fits_in_request_line(loop: MemoryLoop) -> None:
     node = RestNode(loop, replace(LIMITS, max_key_bytes=MAX_KEY_BYTES))
     with Connection(node) as client:
         assert client.request("PUT", "/v1/kv/" + "%FF" * MAX_KEY_BYTES, body=b"v").status == 201
     node.close()
 
 
-def test_a_request_line_that_is_too_long(client: Connection) -> None:
+def test_overlong_request_line_gets_400_and_closes_connection(client: Connection) -> None:
     client.send(request_bytes("GET", "/v1/kv/" + "k" * 40_000))
     refused_by_aiohttp(client)
 
@@ -113,7 +112,9 @@ def test_a_request_line_that_is_too_long(client: Connection) -> None:
 @pytest.mark.parametrize(
     "headers", [[("X", "y" * 20_000)], [("X" * 20_000, "y")], [(f"X{i}", "y") for i in range(1000)]]
 )
-def test_headers_that_are_too_long_or_too_many(client: Connection, headers: Headers) -> None:
+def test_overlong_or_too_many_headers_get_400_and_close_connection(
+    client: Connection, headers: Headers
+) -> None:
     client.send(request_bytes("GET", "/v1/kv/a", headers))
     refused_by_aiohttp(client)
 
@@ -122,21 +123,21 @@ def test_headers_that_are_too_long_or_too_many(client: Connection, headers: Head
 
 
 @pytest.mark.parametrize("target", ["/v1/kv/", "/v1/kv/?timeout=1s"])
-def test_an_empty_key(client: Connection, target: str) -> None:
+def test_empty_key_is_rejected_with_400(client: Connection, target: str) -> None:
     for method in ("PUT", "GET", "DELETE"):
         client.send(request_bytes(method, target))
         refused(client, 400, "bad_request", method)
 
 
 @pytest.mark.parametrize("path", ["%", "a%2", "%zz", "%%41", "a%G0", "%u0041", "100%"])
-def test_bad_percent_encoding(client: Connection, path: str) -> None:
+def test_invalid_percent_encoding_in_key_is_rejected_with_400(client: Connection, path: str) -> None:
     for method in ("PUT", "GET", "DELETE"):
         client.send(request_bytes(method, f"/v1/kv/{path}"))
         refused(client, 400, "bad_request", method)
 
 
 @pytest.mark.parametrize("path", ["a#b", "#b"])
-def test_a_fragment_is_not_cut_off(client: Connection, path: str) -> None:
+def test_url_with_fragment_is_rejected_with_400(client: Connection, path: str) -> None:
     client.send(request_bytes("PUT", f"/v1/kv/{path}", body=b"v"))
     refused(client, 400, "bad_request")
 
@@ -144,8 +145,8 @@ def test_a_fragment_is_not_cut_off(client: Connection, path: str) -> None:
 @pytest.mark.parametrize(
     "target", [b"/v1/kv/\xff", "/v1/kv/é".encode(), b"/v1/kv/a?timeout=\xff", b"/\xc3\xa9"]
 )
-def test_raw_bytes_beyond_ascii(node: RestNode, target: bytes) -> None:
-    """A URL has none (RFC 3986); curl sends them as they are typed."""
+def test_unescaped_non_ascii_bytes_in_url_are_rejected_with_400(node: RestNode, target: bytes) -> None:
+    """RFC 3986 forbids these bytes, but curl sends them as typed."""
     with Connection(node) as client:
         client.send(request_bytes("PUT", target, body=b"v"))
         assert client.reply().status == 400
@@ -185,15 +186,15 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("name", BROKEN)
-def test_a_broken_request(node: RestNode, name: str) -> None:
+def test_malformed_http_gets_400_and_closes_connection(node: RestNode, name: str) -> None:
     with Connection(node) as client:
         client.send(BROKEN[name])
         refused_by_aiohttp(client)
     assert len(node.store) == 0
 
 
-def test_a_chunk_that_breaks_while_the_body_is_awaited(node: RestNode) -> None:
-    """The parser's error doesn't reach a handler that reads; the request's timeout does."""
+def test_malformed_chunk_after_handler_starts_reading_gets_408(node: RestNode) -> None:
+    """The parser's error doesn't reach a handler that is reading the body, so the request times out."""
     with Connection(node) as client, Connection(node) as other:
         client.send(request_bytes("PUT", "/v1/kv/a?timeout=50ms", CHUNKED, b"3\r\nabc\r\n"))
         assert other.request("GET", "/livez").status == 200
@@ -204,7 +205,9 @@ def test_a_chunk_that_breaks_while_the_body_is_awaited(node: RestNode) -> None:
 
 @pytest.mark.parametrize("headers", [CHUNKED, [("Content-Length", "10")]], ids=["chunked", "length"])
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])
-def test_a_body_that_does_not_come_in_time(node: RestNode, method: str, headers: Headers) -> None:
+def test_body_timeout_returns_408_and_closes_connection(
+    node: RestNode, method: str, headers: Headers
+) -> None:
     with Connection(node) as client:
         client.send(request_bytes(method, "/v1/kv/a?timeout=20ms", headers))
         refused(client, 408, "request_timeout", method)
@@ -212,7 +215,7 @@ def test_a_body_that_does_not_come_in_time(node: RestNode, method: str, headers:
     assert len(node.store) == 0
 
 
-def test_the_wait_for_a_body_is_a_part_of_the_timeout(node: RestNode) -> None:
+def test_time_waiting_for_body_counts_against_request_timeout(node: RestNode) -> None:
     with Connection(node) as client, Connection(node) as other:
         client.send(request_bytes("PUT", "/v1/kv/a?timeout=4s", [("Content-Length", "1")]))
         assert other.request("GET", "/livez").status == 200
@@ -239,7 +242,7 @@ CUT = {
 
 @pytest.mark.parametrize("name", CUT)
 @pytest.mark.parametrize("half", [True, False], ids=["half-closed", "closed"])
-def test_a_truncated_request_changes_nothing(node: RestNode, name: str, half: bool) -> None:
+def test_truncated_request_leaves_store_unchanged(node: RestNode, name: str, half: bool) -> None:
     with Connection(node) as client:
         client.send(CUT[name])
         if half:

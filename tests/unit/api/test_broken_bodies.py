@@ -1,4 +1,4 @@
-"""A body that ends with its connection is freed at once: nodes seldom collect garbage."""
+"""Tests that a truncated request body is freed immediately, because nodes rarely collect garbage."""
 
 from __future__ import annotations
 
@@ -33,7 +33,9 @@ def traced_memory() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("line", ["PUT /v1/kv/a", "POST /v3/kv/put"])
-def test_its_memory_is_freed(node: RestNode, line: str, request: pytest.FixtureRequest) -> None:
+def test_partial_body_is_freed_on_disconnect_without_garbage_collection(
+    node: RestNode, line: str, request: pytest.FixtureRequest
+) -> None:
     with Connection(node) as client:
         client.request("POST", "/v3/kv/range", body=b"{}")  # loads etcd's API
     head = f"{line} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {SENT_BYTES + 1}\r\n\r\n"

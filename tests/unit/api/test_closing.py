@@ -1,4 +1,4 @@
-"""How connections end: a request that has arrived is answered, unless its client has left."""
+"""Tests for requests in flight when a connection closes: idle eviction, client disconnect and shutdown."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ def idle(node: RestNode, client: Connection, loop: MemoryLoop) -> Any:
     """The server's end of the connection ``client``, which has been idle for a second."""
     assert client.request("GET", "/livez").status == 200
     loop.skip(1)
-    (served,) = node.connections
-    return served
+    (server_connection,) = node.connections
+    return server_connection
 
 
 # -- the node closes an idle connection --------------------------------------------------------------------
 
 
 @pytest.mark.usefixtures("idle")
-def test_a_request_that_has_arrived_keeps_its_connection_open(
+def test_unread_request_cancels_idle_eviction_of_its_connection(
     node: RestNode, client: Connection, loop: MemoryLoop
 ) -> None:
     client.send(PUT)
@@ -45,26 +45,26 @@ def test_a_request_that_has_arrived_keeps_its_connection_open(
     assert client.request("GET", "/livez").status == 200
 
 
-def test_a_request_that_arrives_while_its_connection_is_closed_is_answered_or_not_executed(
+def test_request_racing_with_idle_close_either_succeeds_or_is_not_executed(
     node: RestNode, loop: MemoryLoop
 ) -> None:
-    """It never gets 408, because it is complete."""
-    answered = []
+    """The request never gets 408, because it is complete."""
+    responded = []
     for delay_us in (0, 5000, *range(9900, 10_100, 10), 20_000):
         with Connection(node) as client:
             assert client.request("GET", "/livez").status == 200
-            (served,) = node.connections
-            node.wait(lambda: loop.call(served.close_if_idle))  # noqa: B023
+            (server_connection,) = node.connections
+            node.wait(lambda: loop.call(server_connection.close_if_idle))  # noqa: B023
             loop.skip(delay_us / 1e6)
             client.send(PUT)
-            answered.append(not client.is_closed())
-            assert not answered[-1] or client.reply().status in (200, 201)
+            responded.append(not client.is_closed())
+            assert not responded[-1] or client.reply().status in (200, 201)
         node.wait_for_no_connections()
-    assert (answered[:2], answered[-1]) == ([True, True], False)
-    assert node.store.revision == sum(answered)
+    assert (responded[:2], responded[-1]) == ([True, True], False)
+    assert node.store.revision == sum(responded)
 
 
-def test_a_request_that_has_begun_to_arrive_gets_more_time(
+def test_partially_received_request_gets_grace_period_on_idle_close(
     client: Connection, idle: Any, loop: MemoryLoop
 ) -> None:
     client.send(PUT[:20])
@@ -74,7 +74,7 @@ def test_a_request_that_has_begun_to_arrive_gets_more_time(
     assert client.reply().status == 201
 
 
-def test_a_request_that_is_completed_after_its_timeout_was_sent_is_not_executed(
+def test_request_is_not_executed_after_timeout_error_was_sent(
     node: RestNode, client: Connection, idle: Any, loop: MemoryLoop
 ) -> None:
     """The connection stays open until the client has read the error, which is longer than any buffer."""
@@ -86,11 +86,11 @@ def test_a_request_that_is_completed_after_its_timeout_was_sent_is_not_executed(
     assert node.store.revision == 0
 
 
-def test_a_client_that_reads_only_after_it_has_sent_too_much_gets_its_error(client: Connection) -> None:
+def test_client_that_sends_entire_oversized_body_before_reading_gets_413(client: Connection) -> None:
     assert client.request("PUT", "/v1/kv/a", body=bytes(200 * LIMITS.max_request_bytes)).status == 413
 
 
-def test_a_bug_while_a_response_is_sent_is_logged(
+def test_exception_while_sending_response_is_logged_and_closes_connection(
     node: RestNode,
     client: Connection,
     monkeypatch: pytest.MonkeyPatch,
@@ -106,7 +106,7 @@ def test_a_bug_while_a_response_is_sent_is_logged(
 # -- the client leaves -------------------------------------------------------------------------------------
 
 
-def test_a_request_that_waits_ends_when_the_client_closes_its_side(
+def test_long_poll_is_cancelled_when_client_half_closes(
     node: RestNode, client: Connection, loop: MemoryLoop
 ) -> None:
     client.send(request_bytes("GET", "/v1/kv/a?wait=60s"))
@@ -118,8 +118,8 @@ def test_a_request_that_waits_ends_when_the_client_closes_its_side(
 
 
 @pytest.mark.parametrize("how", ["closes", "closes its side", "closes its side and reads nothing"])
-def test_a_lock_does_not_go_to_a_client_that_has_left(loop: MemoryLoop, how: str) -> None:
-    """A connection with unread data isn't lost at once when the node closes it."""
+def test_lock_is_not_granted_to_disconnected_waiter(loop: MemoryLoop, how: str) -> None:
+    """A connection with unread data isn't lost immediately when the node closes it."""
     loop.sockets.window_bytes = 1000
     node = RestNode(loop, replace(LIMITS, max_value_bytes=1 << 20))
     node.store.put(b"large", bytes(10_000), None)
@@ -141,7 +141,7 @@ def test_a_lock_does_not_go_to_a_client_that_has_left(loop: MemoryLoop, how: str
 
 
 @pytest.mark.usefixtures("idle")
-def test_a_node_that_stops_answers_a_request_that_it_has_not_read_yet(
+def test_shutdown_serves_unread_request_with_connection_close_header(
     node: RestNode, client: Connection
 ) -> None:
     client.send(PUT)
@@ -150,8 +150,10 @@ def test_a_node_that_stops_answers_a_request_that_it_has_not_read_yet(
     assert (reply.status, reply.headers["connection"]) == (201, "close")
 
 
-def test_a_node_that_stops_answers_half_sent_bodies(node: RestNode, client: Connection) -> None:
-    """It does so without draining too, as when its disk fails. After a 400, clients wouldn't retry."""
+def test_shutdown_rejects_partially_received_body_with_503_not_applied(
+    node: RestNode, client: Connection
+) -> None:
+    """This also holds without draining, as after a disk failure. Clients wouldn't retry after a 400."""
     client.send(request_bytes("PUT", "/v1/kv/a", [("Content-Length", "1000")]) + b"half of it")
     node.wait(lambda: node.budget.used_bytes > 0)
     node.close()
@@ -164,7 +166,7 @@ def test_a_node_that_stops_answers_half_sent_bodies(node: RestNode, client: Conn
 
 @pytest.mark.parametrize("target", ["/v1/kv/a?timeout=4s", "/v1/leases"])
 @pytest.mark.parametrize(("fails_after_s", "outcome"), [(0.05, "not_applied"), (60, "unknown")])
-def test_a_node_that_stops_reports_the_outcome_of_a_write_if_it_learns_it_soon(
+def test_shutdown_reports_write_outcome_as_unknown_unless_write_resolves_quickly(
     node: RestNode, monkeypatch: pytest.MonkeyPatch, target: str, fails_after_s: float, outcome: str
 ) -> None:
     async def propose(command: bytes, deadline: float) -> Any:
@@ -181,10 +183,10 @@ def test_a_node_that_stops_reports_the_outcome_of_a_write_if_it_learns_it_soon(
 
 
 @pytest.mark.parametrize("target", ["/v1/kv/a", "/v1/leases/1", "/v1/services/a/b"])
-def test_a_write_that_needs_no_body_is_not_executed_until_its_body_has_arrived(
+def test_delete_is_not_proposed_while_its_unused_body_is_incomplete(
     node: RestNode, client: Connection, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch, target: str
 ) -> None:
-    """A node that stops tells all clients whose request is incomplete that it wasn't applied."""
+    """At shutdown, a node reports every incomplete request as not applied."""
     proposed = []
 
     async def propose(command: bytes, deadline: float) -> Any:

@@ -1,4 +1,4 @@
-"""``/v1/cluster`` and ``/v1/status``: what a node reports about itself and the others."""
+"""Tests for ``/v1/cluster``, ``/v1/status``, and the liveness and readiness probes."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ def peer(node: str, *, connected: bool, commit_index: int | None) -> PeerView:
     return PeerView(NodeId(node), f"{node}:9001", connected, None, status, age_ms)
 
 
-def test_status_is_what_the_service_says(node: RestNode, client: Connection) -> None:
+def test_status_endpoint_returns_service_status_as_json(node: RestNode, client: Connection) -> None:
     node.service.status_report = FOLLOWER_STATUS
     reply = client.request("GET", "/v1/status")
     assert (reply.status, reply.json) == (200, node.service.status())
     assert reply.headers["content-type"] == "application/json"
 
 
-def test_cluster(node: RestNode, client: Connection) -> None:
+def test_cluster_endpoint_reports_member_lag_and_quorum_state(node: RestNode, client: Connection) -> None:
     node.service.status_report = FOLLOWER_STATUS
     node.service.peer_views = [
         peer("n1", connected=True, commit_index=20),
@@ -51,13 +51,15 @@ def test_cluster(node: RestNode, client: Connection) -> None:
     assert (alone["connected"], alone["failures_tolerated"], alone["has_quorum"]) == (1, 0, False)
 
 
-def test_only_verified_users_learn_which_members_are_unreachable(loop: MemoryLoop) -> None:
+def test_no_quorum_error_lists_unreachable_members_only_to_verified_users(loop: MemoryLoop) -> None:
     node = RestNode(loop, root_token=ROOT_TOKEN)
     root = [("Authorization", f"Bearer {ROOT_TOKEN}")]
     unverified = create_accounts(node).headers["reader"]
     service = node.service
     service.peer_views = [peer(name, connected=name == "n2", commit_index=1) for name in ("n2", "n3", "n4")]
-    service.leader, service.staleness, service.barrier_error = None, None, NoQuorum("no quorum")
+    service.leader = None
+    service.staleness = None
+    service.barrier_error = NoQuorum("no quorum")
     with Connection(node) as client:
         details = [
             client.request(method, "/v1/kv/k", headers).json["detail"]
@@ -69,14 +71,14 @@ def test_only_verified_users_learn_which_members_are_unreachable(loop: MemoryLoo
     assert "n3" not in details[1]
 
 
-def test_liveness_asks_nobody(node: RestNode, client: Connection) -> None:
+def test_liveness_probe_succeeds_without_quorum(node: RestNode, client: Connection) -> None:
     node.service.barrier_error = NoQuorum("nobody there")
     reply = client.request("GET", "/livez")
     assert (reply.status, reply.json) == (200, {"status": "ok", "node": "n1"})
 
 
 @pytest.mark.parametrize("query", ["", "?verbose", "?verbose=true"])
-def test_readiness_asks_a_majority(node: RestNode, client: Connection, query: str) -> None:
+def test_readiness_probe_succeeds_only_with_quorum(node: RestNode, client: Connection, query: str) -> None:
     node.service.peer_views = [peer("n2", connected=True, commit_index=1)]
     ready = client.request("GET", f"/readyz{query}")
     assert (ready.status, ready.json["status"]) == (200, "ready")
@@ -88,14 +90,14 @@ def test_readiness_asks_a_majority(node: RestNode, client: Connection, query: st
         assert unready.json["checks"] == {"quorum": False, "leader": "n2", "links": {"n2": True}}
 
 
-def test_a_node_whose_log_is_stuck_is_not_ready(node: RestNode, client: Connection) -> None:
+def test_node_with_stuck_log_is_live_but_not_ready(node: RestNode, client: Connection) -> None:
     node.service.is_log_stuck = True
     reply = client.request("GET", "/readyz?verbose")
     assert (reply.status, reply.json["status"], reply.json["checks"]["quorum"]) == (503, "log stuck", True)
     assert [client.request("GET", path).status for path in ("/health", "/livez")] == [503, 200]
 
 
-def test_a_node_that_is_behind_does_not_blame_the_quorum(node: RestNode, client: Connection) -> None:
+def test_lagging_node_reports_behind_instead_of_no_quorum(node: RestNode, client: Connection) -> None:
     node.service.barrier_error = make_replica_lag_error(None)
     reply = client.request("GET", "/readyz?verbose")
     assert (reply.status, reply.json["status"], reply.json["checks"]["quorum"]) == (503, "behind", True)
@@ -105,7 +107,7 @@ def test_a_node_that_is_behind_does_not_blame_the_quorum(node: RestNode, client:
     assert (stale.json["code"], "it is behind the others" in stale.json["detail"]) == ("too_stale", True)
 
 
-def test_a_node_that_cannot_write_its_log_names_the_full_disk(node: RestNode, client: Connection) -> None:
+def test_readiness_probe_reports_disk_full_instead_of_no_quorum(node: RestNode, client: Connection) -> None:
     node.service.disk_full_reason = "The disk of n1 is full"
     node.service.barrier_error = NoQuorum("too late")
     reply = client.request("GET", "/readyz")
@@ -113,9 +115,7 @@ def test_a_node_that_cannot_write_its_log_names_the_full_disk(node: RestNode, cl
     assert client.request("GET", "/readyz/serializable_read").status == 200
 
 
-def test_a_node_that_was_told_to_stop_is_not_ready_though_it_serves(
-    node: RestNode, client: Connection
-) -> None:
+def test_stopping_node_is_not_ready_but_still_serves_writes(node: RestNode, client: Connection) -> None:
     node.service.stopping = True
     reply = client.request("GET", "/readyz?verbose")
     assert (reply.status, reply.json["status"]) == (503, "stopping")
@@ -123,14 +123,18 @@ def test_a_node_that_was_told_to_stop_is_not_ready_though_it_serves(
     assert client.request("PUT", "/v1/kv/k", body=b"v").status == 201
 
 
-def test_a_node_that_stops_is_not_ready(node: RestNode, client: Connection) -> None:
+def test_readiness_probe_returns_503_when_read_barrier_raises_shutting_down(
+    node: RestNode, client: Connection
+) -> None:
     node.service.barrier_error = ShuttingDown("going")
     reply = client.request("GET", "/readyz")
     assert (reply.status, reply.json["code"]) == (503, "shutting_down")
 
 
 @pytest.mark.parametrize("failing", ["", "linearizable_read", "data_corruption", "non_learner"])
-def test_the_checks_of_etcd(node: RestNode, client: Connection, failing: str) -> None:
+def test_etcd_readiness_checks_can_be_queried_and_excluded_individually(
+    node: RestNode, client: Connection, failing: str
+) -> None:
     service = node.service
     service.status_report = {"learners": ["n1"] * (failing == "non_learner")}
     service.barrier_error = NoQuorum("there is none") if failing == "linearizable_read" else None

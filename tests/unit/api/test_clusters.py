@@ -1,4 +1,4 @@
-"""Each response names its cluster, and requests for another cluster are rejected."""
+"""Tests for the ``Raftkv-Cluster`` header in responses, and for rejecting requests for another cluster."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ OTHER = ("Raftkv-Cluster", "fedcba9876543210")
     "target",
     ["/v1/kv/a", "/v1/kv/a?format=json", "/v1/kv", "/v1/nothing", "/livez", "/metrics", "/openapi.json"],
 )
-def test_every_answer_names_the_cluster(client: Connection, target: str) -> None:
+def test_success_and_error_responses_include_cluster_id_header(client: Connection, target: str) -> None:
     for method in ("GET", "HEAD", "POST"):
         assert client.request(method, target).headers["raftkv-cluster"] == OWNER.cluster_id
 
 
-def test_streams_name_the_cluster_too(node: RestNode) -> None:
+def test_watch_and_snapshot_streams_include_cluster_id_header(node: RestNode) -> None:
     stream = Stream(node, "?prefix=")
     assert stream.headers["raftkv-cluster"] == OWNER.cluster_id
     stream.close()
@@ -30,8 +30,8 @@ def test_streams_name_the_cluster_too(node: RestNode) -> None:
         assert b"Raftkv-Cluster: " + OWNER.cluster_id.encode() in b"".join(download.lines())
 
 
-def test_a_request_for_this_cluster_is_a_request_like_others(node: RestNode, client: Connection) -> None:
-    for _ in range(3):  # parsed, and known again
+def test_request_with_matching_cluster_id_is_served(node: RestNode, client: Connection) -> None:
+    for _ in range(3):  # later requests hit the header cache
         assert client.request("PUT", "/v1/kv/a", [MINE], b"1").status in (200, 201)
         assert client.request("GET", "/v1/kv/a", [MINE]).body == b"1"
     assert len(node.service.commands) == 3
@@ -41,12 +41,12 @@ def test_a_request_for_this_cluster_is_a_request_like_others(node: RestNode, cli
     ("method", "target"),
     [("PUT", "/v1/kv/a"), ("GET", "/v1/kv/a"), ("PUT", "/v1/kv/a?ttl=1m"), ("GET", "/v1/watch?prefix=")],
 )
-def test_a_request_for_another_cluster_is_refused(
+def test_request_for_another_cluster_is_rejected_with_421(
     node: RestNode, client: Connection, method: str, target: str
 ) -> None:
     for _ in range(3):
         client.request("PUT" if method == "PUT" else "GET", "/v1/kv/b", [MINE], b"1")
-        known = len(node.service.commands)
+        command_count = len(node.service.commands)
         reply = client.request(method, target, [OTHER], b"1" if method == "PUT" else None)
         assert (reply.status, reply.json["code"], reply.json["outcome"]) == (
             421,
@@ -55,11 +55,13 @@ def test_a_request_for_another_cluster_is_refused(
         )
         assert reply.json["cluster_id"] == OWNER.cluster_id
         assert reply.json["previous_cluster_ids"] == ["fedcba9876543210"]
-        assert len(node.service.commands) == known
+        assert len(node.service.commands) == command_count
 
 
-def test_a_node_that_has_just_started_calls_no_cluster_wrong(node: RestNode, client: Connection) -> None:
-    """Its table of groups may still be in the log. A cluster that it was restored from is known, though."""
+def test_unknown_cluster_id_gets_no_quorum_until_node_has_caught_up(
+    node: RestNode, client: Connection
+) -> None:
+    """At startup, the group table may not be applied yet. Cluster IDs from before a restore are known."""
     unknown = ("Raftkv-Cluster", "1111111111111111")
     node.service.staleness = None
     assert client.request("PUT", "/v1/kv/a", [unknown], b"1").json["code"] == "no_quorum"

@@ -1,4 +1,4 @@
-"""Conditional requests, with the headers of RFC 9110 or with query parameters."""
+"""Tests for conditional requests, with RFC 9110 headers or query parameters."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ import pytest
 from tests.support.api.client import Connection, Headers
 from tests.support.api.node import RestNode
 
-ABSENT, PRESENT = "/v1/kv/absent", "/v1/kv/present"  # the latter is at revision 2, and the store at 3
+ABSENT = "/v1/kv/absent"
+PRESENT = "/v1/kv/present"  # this key is at revision 2, and the store is at revision 3
 
-# Headers and query of a write -> does it go through where the key is at revision 2, and where it is absent?
+# (headers, query, whether the write succeeds on a key at revision 2, whether it succeeds on an absent key)
 WRITES: list[tuple[Headers, str, bool, bool]] = [
     ([("If-Match", '"2"')], "", True, False),
     ([("If-Match", '"1"')], "", False, False),
@@ -26,7 +27,7 @@ WRITES: list[tuple[Headers, str, bool, bool]] = [
     ([("If-Match", '"2-json-gzip"')], "", True, False),
     ([("If-Match", '"1-json-gzip"')], "", False, False),
     ([("If-None-Match", '"2-json-gzip"')], "", False, True),
-    ([("If-Match", '"x"')], "", False, False),  # no revision of ours
+    ([("If-Match", '"x"')], "", False, False),  # not a revision
     ([("If-Match", '"02"')], "", False, False),
     ([("If-Match", '""')], "", False, False),
     ([("If-Match", '"0"')], "", False, False),  # no entity tag means "absent"
@@ -54,7 +55,9 @@ def _keys(client: Connection) -> None:
 
 
 @pytest.mark.parametrize(("headers", "query", "if_present", "if_absent"), WRITES)
-def test_put(client: Connection, headers: Headers, query: str, if_present: bool, if_absent: bool) -> None:
+def test_conditional_put_applies_if_condition_holds_and_otherwise_gets_412(
+    client: Connection, headers: Headers, query: str, if_present: bool, if_absent: bool
+) -> None:
     present = client.request("PUT", PRESENT + query, headers, b"new")
     assert present.status == (200 if if_present else 412)
     assert client.request("GET", PRESENT).body == (b"new" if if_present else b"old")
@@ -64,7 +67,9 @@ def test_put(client: Connection, headers: Headers, query: str, if_present: bool,
 
 
 @pytest.mark.parametrize(("headers", "query", "if_present", "if_absent"), WRITES)
-def test_delete(client: Connection, headers: Headers, query: str, if_present: bool, if_absent: bool) -> None:
+def test_conditional_delete_applies_if_condition_holds_and_otherwise_gets_412(
+    client: Connection, headers: Headers, query: str, if_present: bool, if_absent: bool
+) -> None:
     present = client.request("DELETE", PRESENT + query, headers)
     assert present.status == (200 if if_present else 412)
     assert client.request("GET", PRESENT).status == (404 if if_present else 200)
@@ -84,7 +89,7 @@ def test_delete(client: Connection, headers: Headers, query: str, if_present: bo
         ([], "?if_revision=0", "revision none (absent)"),
     ],
 )
-def test_what_failed_is_said_with_the_current_revision(
+def test_412_response_describes_failed_condition_and_current_revision(
     client: Connection, headers: Headers, query: str, wanted: str
 ) -> None:
     reply = client.request("PUT", PRESENT + query, headers, b"new")
@@ -101,7 +106,7 @@ def test_what_failed_is_said_with_the_current_revision(
     }
 
 
-def test_an_absent_key_has_no_revision(client: Connection) -> None:
+def test_failed_condition_on_absent_key_reports_mod_revision_zero(client: Connection) -> None:
     reply = client.request("PUT", ABSENT, [("If-Match", "*")], b"new")
     assert reply.json["detail"] == "the key doesn't exist, but the request requires it to exist"
     assert reply.json["mod_revision"] == 0
@@ -123,7 +128,9 @@ def test_an_absent_key_has_no_revision(client: Connection) -> None:
     ],
 )
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-def test_reads(client: Connection, method: str, headers: Headers, status: int) -> None:
+def test_conditional_read_returns_200_304_or_412_according_to_etag(
+    client: Connection, method: str, headers: Headers, status: int
+) -> None:
     reply = client.request(method, PRESENT, headers)
     assert reply.status == status
     if status == 304:
@@ -156,7 +163,7 @@ def test_reads(client: Connection, method: str, headers: Headers, status: int) -
         ([], "?if_revision=2&if_absent=true"),
     ],
 )
-def test_a_condition_that_says_nothing_clear_is_refused(
+def test_malformed_or_multiple_conditions_are_rejected_with_400(
     node: RestNode, client: Connection, headers: Headers, query: str
 ) -> None:
     for method in ("PUT", "DELETE"):

@@ -1,4 +1,4 @@
-"""Limits for connections: their number, idle clients, and clients that don't read their responses."""
+"""Tests for the connection limit, idle and stall timeouts, and the memory budget for buffers."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ MOST = 4
 
 @pytest.fixture
 def small(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> Iterator[RestNode]:
-    """A node for ``MOST`` clients, which closes one idle connection at a time."""
+    """A node with a low connection limit, which evicts one idle connection at a time."""
     monkeypatch.setattr("raftkv.api.http.connection_limits._CLOSE_BATCH_SIZE", 1)
     node = RestNode(loop, replace(LIMITS, max_connections=MOST))
     yield node
     node.close()
 
 
-def test_the_longest_idle_connection_makes_room(small: RestNode, loop: MemoryLoop) -> None:
+def test_longest_idle_connection_is_evicted_at_connection_limit(small: RestNode, loop: MemoryLoop) -> None:
     idle = [Connection(small) for _ in range(MOST)]
-    for client in (*idle, idle[0]):  # NB: so the second is idle for longest
+    for client in (*idle, idle[0]):  # leaves the second connection idle the longest
         assert client.request("GET", "/livez").status == 200
     loop.skip(1)
     with Connection(small) as late:
@@ -41,7 +41,9 @@ def test_the_longest_idle_connection_makes_room(small: RestNode, loop: MemoryLoo
         client.close()
 
 
-def test_leaked_connections_make_room_before_others_would(small: RestNode, loop: MemoryLoop) -> None:
+def test_never_used_connection_is_evicted_after_short_idle_time_at_limit(
+    small: RestNode, loop: MemoryLoop
+) -> None:
     with Connection(small) as leaked:
         used = [Connection(small) for _ in range(MOST - 1)]
         for client in used:
@@ -54,8 +56,10 @@ def test_leaked_connections_make_room_before_others_would(small: RestNode, loop:
         client.close()
 
 
-def test_unwanted_bodies_do_not_block_new_clients(small: RestNode, loop: MemoryLoop) -> None:
-    """They may never arrive, and no credentials are needed to announce them."""
+def test_connection_awaiting_body_of_rejected_request_is_evicted_for_new_client(
+    small: RestNode, loop: MemoryLoop
+) -> None:
+    """The body may never arrive, and announcing it requires no credentials."""
     slow = [Connection(small) for _ in range(MOST)]
     for client in slow:
         client.send(b"PUT /nowhere HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n")
@@ -68,7 +72,9 @@ def test_unwanted_bodies_do_not_block_new_clients(small: RestNode, loop: MemoryL
         client.close()
 
 
-def test_incomplete_headers_do_not_block_new_clients(small: RestNode, loop: MemoryLoop) -> None:
+def test_connection_with_incomplete_headers_is_evicted_with_408_for_new_client(
+    small: RestNode, loop: MemoryLoop
+) -> None:
     slow = [Connection(small) for _ in range(MOST)]
     for client in slow:
         client.send(b"GET /livez HTTP/1.1\r\nHost:")
@@ -80,10 +86,10 @@ def test_incomplete_headers_do_not_block_new_clients(small: RestNode, loop: Memo
         client.close()
 
 
-def test_a_connection_that_has_made_room_does_not_return_above_the_limit(
+def test_evicted_connection_completing_its_request_gets_503_at_limit(
     small: RestNode, loop: MemoryLoop
 ) -> None:
-    """Otherwise, each round of this would leave the node with more connections."""
+    """Otherwise, repeating this sequence would grow the connection count without bound."""
     waiting = request_bytes("GET", "/v1/kv/a?wait=60s")
     slow = [Connection(small) for _ in range(MOST)]
     for client in slow:
@@ -105,7 +111,7 @@ def test_a_connection_that_has_made_room_does_not_return_above_the_limit(
         client.close()
 
 
-def test_a_connection_that_has_made_room_does_not_return_as_one_of_grpc(loop: MemoryLoop) -> None:
+def test_evicted_connection_cannot_bypass_limit_by_sending_http2_preface(loop: MemoryLoop) -> None:
     with etcd_node(loop, max_connections=1) as node, Connection(node) as silent:
         loop.skip(1)
         with Connection(node) as late:
@@ -116,7 +122,7 @@ def test_a_connection_that_has_made_room_does_not_return_as_one_of_grpc(loop: Me
             assert silent.is_closed()
 
 
-def test_a_new_client_gets_503_if_no_connection_is_idle(
+def test_new_client_gets_503_at_limit_if_no_connection_is_idle(
     small: RestNode, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This client sends its whole request before it reads."""
@@ -138,7 +144,7 @@ def test_a_new_client_gets_503_if_no_connection_is_idle(
 
 
 @pytest.mark.parametrize("requests", [0, 1])
-def test_an_idle_connection_is_closed(
+def test_idle_connection_is_closed_after_keep_alive_timeout(
     node: RestNode, client: Connection, loop: MemoryLoop, requests: int
 ) -> None:
     for _ in range(requests):
@@ -150,7 +156,7 @@ def test_an_idle_connection_is_closed(
     assert client.is_closed()
 
 
-def test_headers_must_arrive_in_time_even_if_bytes_keep_arriving(
+def test_trickled_headers_get_408_after_keep_alive_timeout(
     node: RestNode, client: Connection, loop: MemoryLoop
 ) -> None:
     client.send(b"GET /livez HTTP/1.1\r\nHost: ")
@@ -168,8 +174,10 @@ def test_headers_must_arrive_in_time_even_if_bytes_keep_arriving(
     assert client.is_closed()
 
 
-def test_huge_headers_are_not_read_to_their_end(node: RestNode, client: Connection, loop: MemoryLoop) -> None:
-    """aiohttp would accept these."""
+def test_request_with_huge_total_header_size_gets_408_and_is_not_executed(
+    node: RestNode, client: Connection, loop: MemoryLoop
+) -> None:
+    """aiohttp's own limits would accept these headers."""
     request = request_bytes("PUT", "/v1/kv/a", [(f"X-{number}", "x" * 16_000) for number in range(15)], b"v")
     client.send(request[:150_000])
     loop.skip(1)
@@ -179,16 +187,16 @@ def test_huge_headers_are_not_read_to_their_end(node: RestNode, client: Connecti
     assert node.store.revision == 0
 
 
-def test_a_large_request_does_not_delay_the_next_one(client: Connection, loop: MemoryLoop) -> None:
-    """Until the request begins, its body looks like huge headers."""
+def test_large_request_body_does_not_delay_next_request(client: Connection, loop: MemoryLoop) -> None:
+    """Until the handler starts, the body is indistinguishable from huge headers."""
     assert client.request("PUT", "/nowhere", body=bytes(200_000)).status == 404
-    began_s = loop.time()
+    started_s = loop.time()
     assert client.request("GET", "/livez").status == 200
-    assert loop.time() - began_s < 0.001
+    assert loop.time() - started_s < 0.001
 
 
 @pytest.mark.parametrize("target", ["/v1/kv?limit=1000", "/v1/kv/a"], ids=["in pieces", "whole"])
-def test_a_client_that_does_not_read_is_disconnected(
+def test_stalled_reader_is_disconnected_and_its_buffers_are_released(
     node: RestNode, client: Connection, loop: MemoryLoop, target: str
 ) -> None:
     node.store.put(b"a", b"v" * (1 << 20), None)
@@ -200,7 +208,7 @@ def test_a_client_that_does_not_read_is_disconnected(
     assert (node.connections, node.budget.used_bytes) == ([], 0)
 
 
-def test_without_memory_requests_are_refused_but_the_node_can_be_asked_how_it_is(
+def test_exhausted_memory_budget_rejects_data_requests_but_not_liveness_or_status(
     node: RestNode, client: Connection
 ) -> None:
     assert client.request("PUT", "/v1/kv/a", body=b"v").status == 201
@@ -219,7 +227,9 @@ def test_without_memory_requests_are_refused_but_the_node_can_be_asked_how_it_is
     assert client.request("GET", "/v1/kv/a").status == 200
 
 
-def test_a_body_counts_while_it_arrives(node: RestNode, client: Connection) -> None:
+def test_partial_body_counts_against_memory_budget_until_request_finishes(
+    node: RestNode, client: Connection
+) -> None:
     client.send(request_bytes("PUT", "/v1/kv/a", [("Content-Length", "3000")]) + bytes(1000))
     node.wait(lambda: node.budget.used_bytes == 1000)
     client.send(bytes(2000))
@@ -235,21 +245,21 @@ def test_a_body_counts_while_it_arrives(node: RestNode, client: Connection) -> N
         ("POST", "/v1/txn", "unknown"),
     ],
 )
-def test_large_responses_need_memory_when_they_are_ready(
+def test_large_response_becomes_503_if_memory_runs_out_during_request(
     node: RestNode, monkeypatch: pytest.MonkeyPatch, method: str, path: str, outcome: str
 ) -> None:
-    """Other requests use it up while this one waits for the cluster."""
+    """Other requests exhaust the budget while this request waits for the cluster."""
     node.store.put(b"k", b"v" * (1 << 20), None)
     body = (
         b'{"then": [{"put": {"key": "a", "value": ""}}, {"get": {"key": "k"}}]}' if method == "POST" else None
     )
-    step = getattr(node.service, name := "propose" if body else "read_barrier")
+    original = getattr(node.service, name := "propose" if body else "read_barrier")
 
-    async def wait(*arguments: object, **options: object) -> object:
+    async def exhaust_budget_and_call(*arguments: object, **options: object) -> object:
         node.budget.adjust_used_bytes(LIMITS.max_buffer_bytes)
-        return await step(*arguments, **options)
+        return await original(*arguments, **options)
 
-    monkeypatch.setattr(node.service, name, wait)
+    monkeypatch.setattr(node.service, name, exhaust_budget_and_call)
     with Connection(node) as client:
         reply = client.request(method, path, body=body)
     assert (reply.status, reply.json["outcome"]) == (503, outcome)

@@ -1,4 +1,4 @@
-"""Keep-alive, pipelining, ``Expect: 100-continue``, and errors between requests of one connection."""
+"""Tests for HTTP keep-alive, pipelining, ``Expect: 100-continue``, and connection reuse after errors."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_a_connection_can_be_used_after_an_error(client: Connection, name: str) -> None:
+def test_connection_is_reusable_after_error_response(client: Connection, name: str) -> None:
     request, status = REFUSED[name]
     for _ in range(3):
         client.send(request)
@@ -38,7 +38,7 @@ def test_a_connection_can_be_used_after_an_error(client: Connection, name: str) 
     assert client.request("GET", "/v1/kv/b").body == b"v"
 
 
-def test_pipelined_requests_are_answered_in_order(client: Connection) -> None:
+def test_pipelined_requests_get_responses_in_order(client: Connection) -> None:
     requests = [request_bytes("PUT", f"/v1/kv/{i}", body=b"%d" % i) for i in range(50)]
     requests += [request_bytes("GET", f"/v1/kv/{i}") for i in range(50)]
     client.send(b"".join(requests))
@@ -54,7 +54,7 @@ def test_errors_do_not_block_pipelined_requests(client: Connection) -> None:
         assert client.reply().status == 200
 
 
-def test_requests_next_to_invalid_http_are_only_executed_if_they_are_answered(
+def test_write_pipelined_with_invalid_http_is_executed_only_if_acknowledged(
     node: RestNode, client: Connection
 ) -> None:
     put = request_bytes("PUT", "/v1/kv/a", body=b"v")
@@ -66,14 +66,14 @@ def test_requests_next_to_invalid_http_are_only_executed_if_they_are_answered(
     assert node.store.revision == statuses.count(201)
 
 
-def test_a_request_byte_by_byte(client: Connection) -> None:
+def test_request_sent_byte_by_byte_is_served(client: Connection) -> None:
     for byte in request_bytes("PUT", "/v1/kv/a", [("Content-Type", "text/plain")], b"value"):
         client.send(bytes([byte]))
     assert client.reply().status == 201
     assert client.request("GET", "/v1/kv/a").body == b"value"
 
 
-def test_expect_100_continue_is_answered_before_the_body(client: Connection) -> None:
+def test_100_continue_is_sent_before_body_arrives(client: Connection) -> None:
     headers = [("Content-Length", "5"), ("Expect", "100-continue")]
     client.send(request_bytes("PUT", "/v1/kv/a", headers))
     assert client.reply().status == 100
@@ -86,10 +86,10 @@ def test_expect_100_continue_is_answered_before_the_body(client: Connection) -> 
     ("target", "length", "status"),
     [("/v1/kv/a", len(TOO_LARGE), 413), ("/v1/kv/a?tll=1s", 5, 400), ("/nowhere", 5, 404)],
 )
-def test_a_rejected_request_gets_no_100_continue(
+def test_rejected_request_gets_connection_close_instead_of_100_continue(
     client: Connection, target: str, length: int, status: int
 ) -> None:
-    """The answer says that the connection ends: nobody could tell whether the body still comes."""
+    """The connection must close, because the server can't know whether the body will still be sent."""
     headers = [("Content-Length", str(length)), ("Expect", "100-continue")]
     client.send(request_bytes("PUT", target, headers))
     reply = client.reply()
@@ -97,32 +97,34 @@ def test_a_rejected_request_gets_no_100_continue(
     assert reply.headers["connection"] == "close"
 
 
-def test_http_1_0_gets_no_interim_response(client: Connection) -> None:
+def test_http_1_0_request_gets_no_100_continue(client: Connection) -> None:
     """RFC 9110, section 10.1.1."""
     client.send(b"PUT /v1/kv/a HTTP/1.0\r\nContent-Length: 1\r\nExpect: 100-continue\r\n\r\nv")
     assert client.reply().status == 201
 
 
-def test_connection_close_is_heeded(client: Connection) -> None:
+def test_connection_close_header_closes_connection_after_response(client: Connection) -> None:
     assert client.request("GET", "/livez", [("Connection", "close")]).status == 200
     assert client.is_closed()
 
 
-def test_http_1_0_closes_after_the_answer(client: Connection) -> None:
+def test_http_1_0_connection_is_closed_after_response(client: Connection) -> None:
     client.send(b"GET /livez HTTP/1.0\r\n\r\n")
     assert client.reply().status == 200
     assert client.is_closed()
 
 
 @pytest.mark.parametrize("upgrade", ["h2c", "tcp", "TLS/1.0"])
-def test_no_protocol_is_switched(client: Connection, upgrade: str) -> None:
-    """As ``curl --http2`` asks for it."""
+def test_unsupported_upgrade_header_is_ignored(client: Connection, upgrade: str) -> None:
+    """``curl --http2`` sends these headers."""
     headers = [("Connection", "Upgrade, HTTP2-Settings"), ("Upgrade", upgrade), ("HTTP2-Settings", "AAM")]
     assert client.request("PUT", "/v1/kv/a", headers, b"value").status == 201
     assert client.request("GET", "/v1/kv/a").body == b"value"
 
 
-def test_the_body_of_a_websocket_handshake_is_not_another_request(node: RestNode, client: Connection) -> None:
+def test_body_of_websocket_upgrade_request_cannot_smuggle_another_request(
+    node: RestNode, client: Connection
+) -> None:
     headers = [("Connection", "Upgrade"), ("Upgrade", "websocket")]
     assert client.request("GET", "/livez", headers).status == 200
     reply = client.request("PUT", "/v1/kv/a", headers, request_bytes("PUT", "/v1/kv/evil", body=b"v"))
@@ -131,7 +133,7 @@ def test_the_body_of_a_websocket_handshake_is_not_another_request(node: RestNode
     assert node.store.revision == 1
 
 
-def test_many_connections(node: RestNode) -> None:
+def test_writes_on_concurrent_connections_get_distinct_consecutive_revisions(node: RestNode) -> None:
     clients = [Connection(node) for _ in range(30)]
     for i, client in enumerate(clients):
         client.send(request_bytes("PUT", f"/v1/kv/{i}", body=b"v"))

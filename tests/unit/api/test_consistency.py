@@ -1,4 +1,4 @@
-"""The parameters ``consistency``, ``max_staleness`` and ``min_revision``."""
+"""Tests for the read parameters ``consistency``, ``max_staleness`` and ``min_revision``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ READS = pytest.mark.parametrize("target", ["/v1/kv/a?", "/v1/kv?"])
 
 
 @READS
-def test_a_read_by_the_lease(node: RestNode, client: Connection, target: str) -> None:
+def test_lease_consistency_reads_via_leader_lease_and_fails_without_quorum(
+    node: RestNode, client: Connection, target: str
+) -> None:
     client.request("PUT", "/v1/kv/a", body=b"v")
     reply = client.request("GET", f"{target}consistency=lease")
     assert (reply.status, reply.headers["raftkv-consistency"]) == (200, "lease")
@@ -21,12 +23,14 @@ def test_a_read_by_the_lease(node: RestNode, client: Connection, target: str) ->
     client.request("GET", target)
     assert node.service.by_lease == [True, False]
     node.service.barrier_error = NoQuorum("nobody leads", retry_after_ms=1000)
-    refused = client.request("GET", f"{target}consistency=lease")
-    assert (refused.status, refused.json["code"]) == (503, "no_quorum")
+    rejected = client.request("GET", f"{target}consistency=lease")
+    assert (rejected.status, rejected.json["code"]) == (503, "no_quorum")
 
 
 @READS
-def test_a_recently_confirmed_state_needs_no_request(node: RestNode, client: Connection, target: str) -> None:
+def test_stale_read_within_max_staleness_skips_read_barrier(
+    node: RestNode, client: Connection, target: str
+) -> None:
     client.request("PUT", "/v1/kv/a", body=b"v")
     node.service.timeouts_ms.clear()
     node.service.confirmed_age = 499.6
@@ -38,7 +42,7 @@ def test_a_recently_confirmed_state_needs_no_request(node: RestNode, client: Con
 
 @READS
 @pytest.mark.parametrize("age", [500.1, None])
-def test_an_older_one_asks_the_leader(
+def test_stale_read_beyond_max_staleness_falls_back_to_read_barrier(
     node: RestNode, client: Connection, target: str, age: float | None
 ) -> None:
     client.request("PUT", "/v1/kv/a", body=b"v")
@@ -52,7 +56,7 @@ def test_an_older_one_asks_the_leader(
 
 @READS
 @pytest.mark.parametrize("age", [500.1, None])
-def test_and_is_refused_when_no_leader_answers(
+def test_read_beyond_max_staleness_fails_with_too_stale_without_quorum(
     node: RestNode, client: Connection, target: str, age: float | None
 ) -> None:
     client.request("PUT", "/v1/kv/a", body=b"v")
@@ -70,7 +74,7 @@ def test_and_is_refused_when_no_leader_answers(
 
 @READS
 @pytest.mark.parametrize("level", ["linearizable", "lease", "stale"])
-def test_min_revision_goes_with_every_level(
+def test_min_revision_is_enforced_at_every_consistency_level(
     node: RestNode, client: Connection, target: str, level: str
 ) -> None:
     client.request("PUT", "/v1/kv/a", body=b"v")
@@ -85,7 +89,9 @@ def test_min_revision_goes_with_every_level(
 
 
 @READS
-def test_min_revision_0_waits_for_nothing(node: RestNode, client: Connection, target: str) -> None:
+def test_min_revision_zero_does_not_wait_for_any_revision(
+    node: RestNode, client: Connection, target: str
+) -> None:
     client.request("PUT", "/v1/kv/a", body=b"v")
     assert client.request("GET", f"{target}consistency=stale&min_revision=0").status == 200
     assert node.service.revisions_awaited == []
@@ -95,7 +101,9 @@ def test_min_revision_0_waits_for_nothing(node: RestNode, client: Connection, ta
     "target",
     ["/v1/kv/none", "/v1/leases", "/v1/locks/l", "/v1/elections/e", "/v1/services", "/v1/services/s"],
 )
-def test_whatever_is_read_says_how_stale_it_may_be(client: Connection, target: str) -> None:
+def test_stale_read_response_has_consistency_staleness_and_node_headers(
+    client: Connection, target: str
+) -> None:
     reply = client.request("GET", f"{target}?consistency=stale")
     assert (reply.headers["raftkv-consistency"], reply.headers["raftkv-staleness-ms"]) == ("stale", "12")
     assert reply.headers["raftkv-node"] == "n1"

@@ -1,4 +1,4 @@
-"""Which pages may use a node, and what its own page may do. ``tests/system/dashboard`` uses a browser."""
+"""Tests for the dashboard's origin policy and static files. ``tests/system/dashboard`` uses a browser."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LINK = [("Sec-Fetch-Site", "cross-site"), ("Sec-Fetch-Mode", "navigate")]
         ("http://a http://b", "http://b", False),
     ],
 )
-def test_origins_of_members(
+def test_origin_is_allowed_only_if_member_advertises_matching_url(
     node: RestNode, client: Connection, advertised: str, origin: str, is_allowed: bool
 ) -> None:
     node.service.peer_views = [PeerView(N2, "n2:1", True, advertised, None, None)]
@@ -33,14 +33,14 @@ def test_origins_of_members(
     assert (origin in client.request("GET", "/ui").headers["content-security-policy"]) == is_allowed
 
 
-def test_a_link_opens_only_the_page(client: Connection) -> None:
+def test_cross_site_link_opens_dashboard_but_not_api_assets_or_iframe(client: Connection) -> None:
     assert [
         client.request("GET", path, LINK).status for path in ("/ui", "/ui/", "/v1/overview", "/ui/dom.js")
     ] == [200, 200, 403, 403]
     assert client.request("GET", "/ui", [*LINK, ("Sec-Fetch-Dest", "iframe")]).status == 403
 
 
-def test_only_its_own_files_are_served(client: Connection) -> None:
+def test_asset_route_serves_script_but_not_index_html_or_parent_directory(client: Connection) -> None:
     assert [
         client.request("GET", f"/ui/{name}").status for name in ("dom.js", "index.html", "..%2F__init__.py")
     ] == [200, 404, 404]

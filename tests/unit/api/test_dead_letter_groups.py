@@ -1,4 +1,4 @@
-"""Counting, retrying and deleting dead letters by task and error type."""
+"""Tests for counting, retrying and deleting dead letters by task and error type."""
 
 from __future__ import annotations
 
@@ -42,7 +42,9 @@ def finish(curl: Curl, action: str, cursor: str | None = None) -> int:
         ("plain text", "x" * 300, ("", "x" * 200)),
     ],
 )
-def test_task_and_error_type(curl: Curl, value: str, error: str, expected: tuple[str, str]) -> None:
+def test_dead_letter_is_grouped_by_parsed_task_and_error_type(
+    curl: Curl, value: str, error: str, expected: tuple[str, str]
+) -> None:
     curl.put("a", value=value)
     fail_waiting(curl, error)
     [group] = curl.do("GET /dead/groups")["groups"]
@@ -52,7 +54,9 @@ def test_task_and_error_type(curl: Curl, value: str, error: str, expected: tuple
 
 @both_actions
 @pytest.mark.parametrize("body", [{"cursor": None}, {"task": None}, {"task": "", "cursor": "x"}])
-def test_invalid_selection_is_rejected(curl: Curl, action: str, body: dict[str, str | None]) -> None:
+def test_missing_group_filter_or_invalid_cursor_is_rejected(
+    curl: Curl, action: str, body: dict[str, str | None]
+) -> None:
     assert curl.refusal(f"POST /dead/{action}", **body) == "bad_request"
 
 
@@ -66,7 +70,7 @@ def test_duplicate_request_neither_repeats_nor_skips_jobs(curl: Curl, action: st
     assert second["count"] + finish(curl, action, second["cursor"]) == len(IDS)
 
 
-def test_job_that_fails_again_is_retried_once(curl: Curl) -> None:
+def test_group_retry_does_not_repeat_job_that_fails_again_between_pages(curl: Curl) -> None:
     curl.put(*IDS)
     fail_waiting(curl)
     first = curl.do("POST /dead/retry", error_type="Outage")
@@ -75,7 +79,9 @@ def test_job_that_fails_again_is_retried_once(curl: Curl) -> None:
 
 
 @both_actions
-def test_job_that_changes_group_concurrently_is_spared(curl: Curl, node: RestNode, action: str) -> None:
+def test_group_action_skips_job_that_changes_group_concurrently(
+    curl: Curl, node: RestNode, action: str
+) -> None:
     curl.put("a", "b")
     fail_waiting(curl)
     with Hold(node, node.service, "propose") as hold:
@@ -87,7 +93,7 @@ def test_job_that_changes_group_concurrently_is_spared(curl: Curl, node: RestNod
     assert curl.do("GET /jobs/a")["state"] == "dead"
 
 
-def test_new_job_with_same_id_is_untouched(curl: Curl) -> None:
+def test_group_actions_leave_new_job_with_same_id_waiting(curl: Curl) -> None:
     curl.put("a", "b")
     fail_waiting(curl)
     curl.put("a")
@@ -96,7 +102,9 @@ def test_new_job_with_same_id_is_untouched(curl: Curl) -> None:
 
 
 @both_actions
-def test_full_store_accepts_group_action(curl: Curl, node: RestNode, action: str) -> None:
+def test_group_retry_and_delete_succeed_when_store_is_over_quota(
+    curl: Curl, node: RestNode, action: str
+) -> None:
     curl.put(*IDS, priority=3)
     fail_waiting(curl)
     node.service.database.quota.limit_bytes = node.store.size_bytes // 2

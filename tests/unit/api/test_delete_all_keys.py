@@ -1,4 +1,4 @@
-"""Deleting all keys requires an explicit flag, in REST and in the Python clients."""
+"""Tests for the ``all_keys`` flag, which REST and the Python clients require to delete all keys."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def client_calls(client: AsyncClient, fields: dict[str, Any]) -> list[Callable[[
 @pytest.mark.parametrize(
     "fields", [*REJECTED, {"prefix_base64": ""}, {"all_keys": ""}, {"key": "a", "all_keys": True}]
 )
-def test_rest_rejects_missing_or_contradictory_flag(
+def test_rest_rejects_missing_or_contradictory_all_keys_flag(
     node: RestNode, client: Connection, fields: dict[str, Any]
 ) -> None:
     for method, path, body in rest_requests(fields):
@@ -92,14 +92,15 @@ async def test_client_deletes_all_keys_with_flag(loop: MemoryLoop, fields: dict[
             assert not (await client.page()).items
 
 
-async def test_client_does_not_send_flag_that_old_nodes_reject() -> None:
+async def test_client_sends_start_key_instead_of_all_keys_flag() -> None:
+    """Old nodes reject the flag."""
     async with Stub([Answer({"deleted": 1, "revision": 1})]) as node, AsyncClient(node.url) as client:
         await client.delete_range(all_keys=True)
         assert set(node.requests[0].query) == {"start", "timeout"}
     assert DeleteRange(all_keys=True).document() == {"delete": {"start": "\0"}}
 
 
-async def test_empty_start_with_end_needs_no_flag(loop: MemoryLoop) -> None:
+async def test_range_delete_with_only_upper_bound_needs_no_all_keys_flag(loop: MemoryLoop) -> None:
     async with RestNode(loop) as node, AsyncClient(node.url) as client:
         await client.put("a", "v")
         await client.put("b", "v")

@@ -1,4 +1,4 @@
-"""A node that stops closes its connections one by one, each after a response with ``Connection: close``."""
+"""Tests for draining at shutdown: each connection closes after a response with ``Connection: close``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.virtual_time import MemoryLoop
 pytestmark = pytest.mark.usefixtures("with_and_without_tls")
 
 
-def test_each_response_is_the_last_on_its_connection(node: RestNode, loop: MemoryLoop) -> None:
+def test_draining_node_closes_each_connection_after_next_response(node: RestNode, loop: MemoryLoop) -> None:
     with Connection(node) as one, Connection(node) as two:
         for client in (one, two):
             reply = client.request("PUT", "/v1/kv/before", body=b"v")
@@ -27,7 +27,7 @@ def test_each_response_is_the_last_on_its_connection(node: RestNode, loop: Memor
         drained.result(0.1)
 
 
-def test_an_error_is_the_last_response_too(node: RestNode, client: Connection) -> None:
+def test_error_response_during_drain_has_connection_close_header(node: RestNode, client: Connection) -> None:
     assert client.request("GET", "/livez").status == 200
     drained = node.drain(60.0)
     reply = client.request("GET", "/nothing")
@@ -35,16 +35,16 @@ def test_an_error_is_the_last_response_too(node: RestNode, client: Connection) -
     drained.result(0.1)
 
 
-def test_without_connections_it_ends_at_once(node: RestNode) -> None:
+def test_drain_without_connections_finishes_immediately(node: RestNode) -> None:
     node.drain(60.0).result(0.001)
 
 
-def test_it_waits_briefly_for_idle_connections(node: RestNode, client: Connection) -> None:
+def test_idle_connection_delays_drain_by_at_most_300_ms(node: RestNode, client: Connection) -> None:
     assert client.request("GET", "/livez").status == 200
     node.drain(60.0).result(0.3)
 
 
-def test_it_waits_for_a_request_in_progress(
+def test_drain_waits_for_request_in_progress(
     node: RestNode, client: Connection, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     held = HeldBarriers(node, monkeypatch)
@@ -60,6 +60,6 @@ def test_it_waits_for_a_request_in_progress(
     drained.result(0.1)
 
 
-def test_it_ends_in_time_even_if_a_request_does_not(node: RestNode, client: Connection) -> None:
+def test_drain_finishes_by_timeout_despite_stalled_request(node: RestNode, client: Connection) -> None:
     client.send(request_bytes("PUT", "/v1/kv/slow?timeout=60s", [("Content-Length", "1000")]) + b"half of it")
     node.drain(1.0).result(1.1)

@@ -1,4 +1,4 @@
-"""Errors are problem documents with an outcome, wherever they were raised."""
+"""Tests for error responses: problem documents with an outcome, wherever the error was raised."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ def ask_all(client: Connection, *, writes: bool) -> list[Reply]:
     return [client.request("GET", "/v1/kv/a"), client.request("GET", "/v1/kv")]
 
 
-def test_the_table_is_complete() -> None:
+def test_status_table_covers_all_error_classes_except_lease_lost() -> None:
     """Only clients raise ``LeaseLost`` itself."""
-    ours = {
-        each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, RaftkvError)
+    error_classes = {
+        cls for cls in vars(errors).values() if isinstance(cls, type) and issubclass(cls, RaftkvError)
     }
-    assert set(STATUS) == ours - {errors.LeaseLost}
+    assert set(STATUS) == error_classes - {errors.LeaseLost}
 
 
 @pytest.mark.parametrize("kind", STATUS, ids=lambda kind: kind.code)
 @pytest.mark.parametrize("outcome", Outcome)
-def test_what_the_service_raises(
+def test_service_error_becomes_problem_document_with_matching_status(
     node: RestNode, client: Connection, kind: type[RaftkvError], outcome: Outcome
 ) -> None:
     error = kind("what happened", outcome=outcome, leader="n3", retry_after_ms=1500, extra={"more": [1]})
@@ -57,7 +57,7 @@ def test_what_the_service_raises(
         }
 
 
-def test_what_is_not_known_is_left_out(node: RestNode, client: Connection) -> None:
+def test_error_response_omits_unset_fields_and_headers(node: RestNode, client: Connection) -> None:
     node.service.propose_error = TimedOut("no answer", outcome=Outcome.UNKNOWN)
     reply = client.request("PUT", "/v1/kv/a", body=b"v")
     assert set(reply.json) == {"type", "title", "status", "detail", "code", "outcome"}
@@ -66,7 +66,7 @@ def test_what_is_not_known_is_left_out(node: RestNode, client: Connection) -> No
 
 
 @pytest.mark.parametrize("error", [RuntimeError("secret"), KeyError("k"), TimeoutError(), OSError(5, "io")])
-def test_an_unexpected_exception_is_logged_and_its_outcome_unknown(
+def test_unexpected_exception_is_logged_and_gets_500_with_unknown_outcome(
     node: RestNode,
     client: Connection,
     log_lines: list[MutableMapping[str, Any]],
@@ -96,7 +96,9 @@ def test_an_unexpected_exception_is_logged_and_its_outcome_unknown(
         ("TRACE", "/readyz", "GET, HEAD"),
     ],
 )
-def test_a_wrong_method(client: Connection, method: str, target: str, allow: str) -> None:
+def test_unsupported_method_gets_405_with_allow_header(
+    client: Connection, method: str, target: str, allow: str
+) -> None:
     reply = client.request(method, target)
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (
         405,
@@ -110,7 +112,7 @@ def test_a_wrong_method(client: Connection, method: str, target: str, allow: str
     "target",
     ["/", "/v1", "/v1/", "/v1/KV/a", "/v1/kva", "/v2/kv/a", "//v1/kv/a", "/v1/kv%2Fa", "/v1/../v1/kv/a"],
 )
-def test_an_unknown_path(client: Connection, target: str) -> None:
+def test_unknown_path_gets_404_problem_document(client: Connection, target: str) -> None:
     for method in ("GET", "PUT", "PATCH"):
         reply = client.request(method, target)
         assert (reply.status, reply.json["code"]) == (404, "not_found")
@@ -146,7 +148,9 @@ def test_an_unknown_path(client: Connection, target: str) -> None:
         ("GET", "/readyz?verbose=2"),
     ],
 )
-def test_a_wrong_query(node: RestNode, client: Connection, method: str, target: str) -> None:
+def test_invalid_query_gets_400_without_contacting_cluster(
+    node: RestNode, client: Connection, method: str, target: str
+) -> None:
     reply = client.request(method, target, body=b"v" if method == "PUT" else None)
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (400, "bad_request", "not_applied")
     assert node.service.timeouts_ms == [], "refused before anything is asked of the cluster"
@@ -154,11 +158,11 @@ def test_a_wrong_query(node: RestNode, client: Connection, method: str, target: 
 
 
 @pytest.mark.parametrize("query", ["", "?", "?&", "?&&timeout=1s&"])
-def test_an_empty_query_is_none(client: Connection, query: str) -> None:
+def test_empty_query_string_and_stray_ampersands_are_accepted(client: Connection, query: str) -> None:
     assert client.request("PUT", f"/v1/kv/a{query}", body=b"v").status == 201
 
 
-def test_a_request_is_a_line_of_the_log_at_debug_only(
+def test_request_is_logged_once_at_debug_level(
     client: Connection, log_lines: list[MutableMapping[str, Any]]
 ) -> None:
     client.request("GET", "/v1/kv/a%2Fb")

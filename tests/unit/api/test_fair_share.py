@@ -1,4 +1,4 @@
-"""No user takes all that a node, or a group, has room for."""
+"""Tests for per-user shares: no single user can exhaust the capacity of a node or a group."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ def start(loop: MemoryLoop) -> Iterator[Start]:
     with ExitStack() as stack:
 
         def start(**limits: Any) -> Secured:
-            given = replace(LIMITS, request_timeout_ms=60_000, max_request_timeout_ms=60_000, **limits)
-            node = RestNode(loop, given, root_token=ROOT_TOKEN)
+            node_limits = replace(LIMITS, request_timeout_ms=60_000, max_request_timeout_ms=60_000, **limits)
+            node = RestNode(loop, node_limits, root_token=ROOT_TOKEN)
             stack.callback(node.close)
             return Secured(node, stack)
 
@@ -61,7 +61,9 @@ def start(loop: MemoryLoop) -> Iterator[Start]:
     ("path", "body"),
     [("/v1/txn", {}), ("/v1/txn", {"then": [{"txn": {}}]}), ("/v1/batch", {"ops": []})],
 )
-def test_nothing_of_a_user_without_permissions_enters_the_log(start: Start, path: str, body: Any) -> None:
+def test_empty_request_without_permissions_gets_403_and_stores_no_idempotency_key(
+    start: Start, path: str, body: Any
+) -> None:
     secured = start()
     assert secured.ask("state", "POST", path, body, "key").status == 403
     assert not len(secured.node.service.machine.idempotency_keys)
@@ -84,7 +86,7 @@ def test_nothing_of_a_user_without_permissions_enters_the_log(start: Start, path
         ("POST", "/v1/services/k{}", {"id": "i", "address": "a", **TTL}, "", "too_many_leases"),
     ],
 )
-def test_every_write_counts_for_its_user(
+def test_write_over_user_share_gets_429_while_root_still_succeeds(
     start: Start, monkeypatch: pytest.MonkeyPatch, *, method: str, path: str, body: Any, key: str, code: str
 ) -> None:
     monkeypatch.setattr(idempotency_keys, "MAX_BYTES", 1_000)
@@ -98,7 +100,7 @@ def test_every_write_counts_for_its_user(
     assert secured.ask("root", method, path.format(9), body, key.format(9)).status in (200, 201)
 
 
-def test_the_same_key_of_another_user_names_another_place(start: Start) -> None:
+def test_reusing_another_users_idempotency_key_does_not_acquire_their_lock(start: Start) -> None:
     secured = start()
     assert secured.ask("writer", "POST", "/v1/locks/k", TTL, "same").status == 200
     for user, path in (("everywhere", "/v1/locks/k"), ("root", "/v1/locks/k?wait=1ms")):
@@ -107,7 +109,7 @@ def test_the_same_key_of_another_user_names_another_place(start: Start) -> None:
 
 
 @pytest.mark.parametrize("path", ["/v1/watch?key=k", "/v1/kv/k?wait=1m"])
-def test_watches(start: Start, path: str) -> None:
+def test_user_at_watch_share_is_rejected_until_watch_closes(start: Start, path: str) -> None:
     secured = start(max_watches=4)
     hub = secured.node.service.hub
     shares = secured.node.service.database.watch_quota
@@ -120,7 +122,9 @@ def test_watches(start: Start, path: str) -> None:
     assert secured.ask("watcher", "GET", "/v1/kv/k?wait=1ms").status != 429
 
 
-def test_requests_that_wait_for_locks(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lock_waiters_are_limited_per_user_and_do_not_count_as_watches(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(locks, "MAX_WAITERS_PER_NODE", 4)
     secured = start(max_watches=4)
     assert secured.ask("root", "POST", "/v1/locks/k", TTL).status == 200
@@ -133,7 +137,7 @@ def test_requests_that_wait_for_locks(start: Start, monkeypatch: pytest.MonkeyPa
     assert secured.ask("root", "GET", "/v1/kv/k?wait=1ms").status != 429, "they don't count as watches"
 
 
-def test_requests_in_progress(start: Start) -> None:
+def test_concurrent_requests_are_limited_per_user(start: Start) -> None:
     secured = start(max_connections=8)
     for _ in range(4):
         secured.begin("watcher", "GET", "/v1/watch?key=k")
@@ -142,20 +146,20 @@ def test_requests_in_progress(start: Start) -> None:
     assert secured.ask("reader", "GET", "/v1/status").status == 200
 
 
-def test_bodies_that_are_arriving(start: Start) -> None:
+def test_buffered_request_body_bytes_are_limited_per_user(start: Start) -> None:
     secured = start(max_buffer_bytes=1_000, max_request_bytes=10_000)
     node = secured.node
 
-    def arriving(client: Connection, user: str) -> None:
+    def send_partial_body(client: Connection, user: str) -> None:
         client.send(
             request_bytes("POST", "/v1/txn", [*secured.headers[user], *JSON], b" " * 600 + b"{}")[:-2]
         )
 
     with Connection(node) as first, Connection(node) as second, Connection(node) as third:
-        arriving(first, "state")
+        send_partial_body(first, "state")
         node.wait(lambda: node.budget.used_bytes == 600)
-        arriving(second, "state")
+        send_partial_body(second, "state")
         assert second.reply().json["code"] == "user_limit"
-        arriving(third, "reader")
+        send_partial_body(third, "reader")
         node.wait(lambda: node.budget.used_bytes == 1_200)
     node.wait(lambda: node.budget.used_bytes == 0)

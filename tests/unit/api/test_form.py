@@ -1,4 +1,4 @@
-"""A large document is encoded in pieces, which together are the same as all at once."""
+"""Tests for encoding response documents as JSON and MessagePack, whole or in chunks."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _DOCUMENTS = _trees(st.recursive(_LEAVES, lambda inner: st.lists(inner) | _trees
 @pytest.mark.deep
 @pytest.mark.parametrize("form", [JSON_FORMAT, MSGPACK_FORMAT], ids=["json", "msgpack"])
 @given(_DOCUMENTS)
-def test_pieces(form: ResponseFormat, document: Any) -> None:
+def test_chunked_encoding_equals_whole_document_encoding(form: ResponseFormat, document: Any) -> None:
     with mock.patch("raftkv.api.http.formats._CHUNK_BYTES", 2):
         assert b"".join(form.dump_chunks(document)) == form.dump(document)
 
@@ -48,7 +48,7 @@ def test_pieces(form: ResponseFormat, document: Any) -> None:
     ],
     ids=["short zeros", "a quarter", "a fifth", "white space"],
 )
-def test_what_is_text(data: bytes, name: str) -> None:
+def test_utf8_value_is_base64_encoded_only_if_large_with_many_null_bytes(data: bytes, name: str) -> None:
     fields = to_jsonable(Tree(value=data))
     assert (
         list(fields),
@@ -56,14 +56,14 @@ def test_what_is_text(data: bytes, name: str) -> None:
     ) == ([name], data)
 
 
-def test_fields_keep_their_order() -> None:
+def test_json_encoding_preserves_field_order() -> None:
     tree = Tree([Tree(b"\xff", "é".encode()), Tree(value=b"a")], 1)
     expected = '{"key":[{"key_base64":"/w==","value":"é"},{"value":"a"}],"value":1}\n'
     assert JSON_FORMAT.dump(tree).decode() == expected
 
 
 @pytest.mark.parametrize("value", [b"", "é".encode(), b"\xff", bytes(65 << 10), UNSET, None], ids=range(6))
-def test_a_document_is_the_same_in_a_list(value: Any) -> None:
+def test_document_encodes_identically_alone_and_in_list(value: Any) -> None:
     trees = [Tree(b"a", b"1"), Tree(b"b", value)]
-    alone = b",".join(JSON_FORMAT.dump(each).strip() for each in trees)
+    alone = b",".join(JSON_FORMAT.dump(tree).strip() for tree in trees)
     assert JSON_FORMAT.dump(Tree(trees)) == b'{"key":[%b]}\n' % alone

@@ -1,4 +1,4 @@
-"""Writes while the disks of the cluster are nearly full."""
+"""Tests for writes while the cluster's disks are nearly full."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ def fill(node: RestNode, *, is_freeing: bool) -> None:
     node.service.database.disk_budget.refill(0, 3, 0, is_freeing=is_freeing)
 
 
-def test_a_write_without_space_gets_507_after_another_look_and_a_delete_works(node: RestNode) -> None:
+def test_put_gets_507_after_disk_recheck_but_delete_succeeds(node: RestNode) -> None:
     fill(node, is_freeing=False)
     with Connection(node) as client:
         client.send(request_bytes("PUT", "/v1/kv/a", body=b"v"))
-        node.wait(lambda: len(node.service.timeouts_ms) == 1)  # it has seen all that was done before
+        # The node has caught up on earlier writes.
+        node.wait(lambda: len(node.service.timeouts_ms) == 1)
         fill(node, is_freeing=False)
         reply = client.reply()
         assert (reply.status, reply.json["code"], reply.json["outcome"]) == (507, "disk_full", "not_applied")
@@ -23,25 +24,26 @@ def test_a_write_without_space_gets_507_after_another_look_and_a_delete_works(no
     assert len(node.service.commands) == 1
 
 
-def test_the_error_names_a_minority_that_lacks_space(node: RestNode, client: Connection) -> None:
+def test_disk_full_error_names_node_that_lacks_space(node: RestNode, client: Connection) -> None:
     fill(node, is_freeing=False)
     node.service.database.disk_budget.shortage_reason = "there is no free disk space on n2"
     reply = client.request("PUT", "/v1/kv/a?timeout=1s", body=b"v")
     assert reply.json["detail"].startswith("there is no free disk space on n2: delete keys")
 
 
-def test_a_write_waits_for_space_that_is_being_freed(node: RestNode) -> None:
-    fill(node, is_freeing=False)  # the last look was before the deletes
+def test_write_waits_for_disk_space_and_succeeds_once_freed(node: RestNode) -> None:
+    fill(node, is_freeing=False)  # The last disk check was before the deletes.
     with Connection(node) as client:
         client.send(request_bytes("PUT", "/v1/kv/a?timeout=60s", body=b"v"))
-        node.wait(lambda: len(node.service.timeouts_ms) == 1)  # it has seen all that was done before
+        # The node has caught up on earlier writes.
+        node.wait(lambda: len(node.service.timeouts_ms) == 1)
         assert not node.service.commands
         fill(node, is_freeing=True)
         node.service.database.disk_budget.refill(1 << 20, 3, 0, is_freeing=False)
         assert client.reply().status == 201
 
 
-def test_a_write_waits_for_space_within_its_timeout(node: RestNode) -> None:
+def test_write_gets_507_if_no_space_is_freed_before_timeout(node: RestNode) -> None:
     fill(node, is_freeing=True)
     with Connection(node) as client:
         client.send(request_bytes("PUT", "/v1/kv/a?timeout=300ms", body=b"v"))

@@ -1,4 +1,4 @@
-"""Random requests never get a 5xx or no response, and errors of valid HTTP are problem documents."""
+"""Fuzz tests for the REST API: no request gets a 5xx, and errors for valid HTTP are problem documents."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def fuzzed(loop: MemoryLoop) -> Iterator[RestNode]:
 @pytest.mark.deep
 @given(method=METHODS, path=PATHS, query=QUERIES, headers=HEADERS, body=BODIES)
 @examples(300)
-def test_requests(
+def test_random_request_gets_no_5xx_and_kept_alive_connection_stays_usable(
     fuzzed: RestNode,
     *,
     method: str,
@@ -49,9 +49,10 @@ def test_requests(
     st.binary(max_size=100) | st.binary(max_size=60).map(lambda junk: request_bytes("PUT", "/v1/kv/k") + junk)
 )
 @examples(200)
-def test_bytes(fuzzed: RestNode, data: bytes) -> None:
-    """Whatever comes, what can be answered is, and when the client has ended, so does the connection."""
-    assume(not data.startswith(b"PRI * HTTP/2.0"))  # that begins gRPC: see tests/unit/etcd/test_fuzz.py
+def test_random_bytes_get_no_5xx_and_node_stays_live(fuzzed: RestNode, data: bytes) -> None:
+    """The node must also close the connection once the client has finished sending."""
+    # The gRPC preface: see tests/unit/etcd/test_fuzz.py
+    assume(not data.startswith(b"PRI * HTTP/2.0"))
     with Connection(fuzzed) as client:
         client.send(data + b"\r\n\r\n")
         fuzzed.loop.skip(0.01)
@@ -66,7 +67,7 @@ def test_bytes(fuzzed: RestNode, data: bytes) -> None:
 
 @given(cut=st.integers(0, 200), at=st.integers(0, 200), byte=st.integers(0, 255))
 @examples(200)
-def test_a_sound_request_with_one_byte_changed(fuzzed: RestNode, cut: int, at: int, byte: int) -> None:
+def test_corrupted_or_truncated_request_gets_no_5xx(fuzzed: RestNode, cut: int, at: int, byte: int) -> None:
     data = bytearray(
         request_bytes("PUT", "/v1/kv/k?timeout=1s", [("If-Match", '"1"'), ("Content-Type", "a/b")], b"value")
     )

@@ -1,4 +1,4 @@
-"""After keys have given way, each read of the past and each rollback is right, or says what it lacks."""
+"""Tests for historical reads and rollbacks after archive eviction: each is correct or reports the gap."""
 
 from __future__ import annotations
 
@@ -44,10 +44,12 @@ def give_way(store: Store, step_bytes: float = float("inf")) -> None:
 
 
 def skipped_by_rollback(store: Store, **query: str) -> dict[str, str]:
-    return {each["key"]: each["reason"] for each in store.all("skipped", "POST /v1/rollback", **query)}
+    return {
+        skipped["key"]: skipped["reason"] for skipped in store.all("skipped", "POST /v1/rollback", **query)
+    }
 
 
-def test_a_rollback_names_the_prefix_that_it_lacks_and_restores_the_rest(store: Store) -> None:
+def test_rollback_reports_evicted_prefix_and_restores_other_keys(store: Store) -> None:
     for key in ("config", "queues/{k}/done", "z"):
         good = store.set(key, "good")
     for key in ("config", "queues/{k}/1", "queues/{k}/2", "z"):
@@ -58,7 +60,7 @@ def test_a_rollback_names_the_prefix_that_it_lacks_and_restores_the_rest(store: 
     store.set("queues/{k}/3", "later")
 
     changes = store.all("changes", "GET /v1/diff", prefix="", from_=good, limit=1)
-    assert [(each["key"], each["change"]) for each in changes] == [
+    assert [(change["key"], change["change"]) for change in changes] == [
         *(("config", "changed"), (JOBS, "unknown"), ("session", "unknown"), ("z", "changed"))
     ]
     for reverse in (0, 1):
@@ -77,7 +79,7 @@ def test_a_rollback_names_the_prefix_that_it_lacks_and_restores_the_rest(store: 
 
 
 @pytest.mark.parametrize("store", ["single"], indirect=True)
-def test_a_key_whose_prefix_gives_way_during_a_rollback_is_reported(
+def test_keys_evicted_during_rollback_are_reported_as_gone(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keys = ["queues/{k}/1", "queues/{k}/2"]
@@ -96,52 +98,52 @@ def test_a_key_whose_prefix_gives_way_during_a_rollback_is_reported(
 
 
 @pytest.mark.parametrize("foreign", [("a", "z"), ("a", "other/"), ("other/", "z")])
-def test_a_user_learns_no_name_of_a_foreign_key(
+def test_history_gaps_do_not_leak_key_names_outside_user_permissions(
     store: Store, monkeypatch: pytest.MonkeyPatch, foreign: tuple[str, str]
 ) -> None:
     """The user may only use ``other/*``. One gap reaches into that prefix, or spans it."""
     monkeypatch.setattr(range_gaps, "_MAX_LEASED_GAPS", 1)
     user = create_accounts(store.nodes[0]).headers["elsewhere"]
     good = store.set("other/{k}", "good")
-    moments = (PointInTime(store.now_ms),)
+    points_in_time = (PointInTime(store.now_ms),)
     for key in foreign:
         store.set(key if key == "other/" else f"{key}/secret", "session", ttl="1h")
     store.set("other/{k}", "bad")
     give_way(store)
 
-    # The other group gets the accounts. Only the first node is asked, which has all keys.
+    # Let the other group receive the accounts. Only the first node, which has all keys, is queried.
     if store.groups is not None:
         store.groups.settle()
     del store.nodes[1:]
-    ask = partial(store.ask, headers=user)
+    request_as_user = partial(store.ask, headers=user)
     replies: list[Reply] = []
-    for question in (
-        *(KeyStatesPageQuery(b"other/", b"other0", each, 1) for each in (moments, ())),
-        KeyStatesPageQuery(b"other/", b"other0", moments, 9, reverse=True),
-        KeyStatesPageQuery(b"other/", b"other0", moments, 9, changed_only=True),
+    for query in (
+        *(KeyStatesPageQuery(b"other/", b"other0", points, 1) for points in (points_in_time, ())),
+        KeyStatesPageQuery(b"other/", b"other0", points_in_time, 9, reverse=True),
+        KeyStatesPageQuery(b"other/", b"other0", points_in_time, 9, changed_only=True),
         KeyChangesQuery(b"other/{k}", None, 2),
     ):
-        replies.append(ask("POST /v1/history/part", msgspec.msgpack.encode(question)))
-    assert {each.status for each in replies} == {200}
+        replies.append(request_as_user("POST /v1/history/part", msgspec.msgpack.encode(query)))
+    assert {reply.status for reply in replies} == {200}
 
-    # A cursor can be made up, and may point anywhere.
+    # A cursor can be forged, and may point anywhere.
     for bound, reverse in product((None, b"", b"a", b"zz"), (False, True)):
         dated, undated, twice = (
-            None if bound is None else PageCursor(bound, reverse, 0, each).encode()
-            for each in (moments, (), moments * 2)
+            None if bound is None else PageCursor(bound, reverse, 0, points).encode()
+            for points in (points_in_time, (), points_in_time * 2)
         )
         replies += [
-            ask("GET /v1/kv", prefix="other/", at=good, reverse=int(reverse), cursor=dated),
-            ask("GET /v1/history/deleted", prefix="other/", limit=1, cursor=undated),
-            ask("GET /v1/diff", prefix="other/", from_=good, limit=1, cursor=twice),
-            ask("POST /v1/rollback", prefix="other/", to=good, cursor=twice),
+            request_as_user("GET /v1/kv", prefix="other/", at=good, reverse=int(reverse), cursor=dated),
+            request_as_user("GET /v1/history/deleted", prefix="other/", limit=1, cursor=undated),
+            request_as_user("GET /v1/diff", prefix="other/", from_=good, limit=1, cursor=twice),
+            request_as_user("POST /v1/rollback", prefix="other/", to=good, cursor=twice),
         ]
     replies += [
-        ask("GET /v1/kv", prefix="other/", revision=1),
-        ask("GET /v1/kv/other/absent", at=good),
-        ask("GET /v1/history", key="other/{k}"),
+        request_as_user("GET /v1/kv", prefix="other/", revision=1),
+        request_as_user("GET /v1/kv/other/absent", at=good),
+        request_as_user("GET /v1/history", key="other/{k}"),
     ]
-    assert {200, 410} <= {each.status for each in replies} <= {200, 400, 403, 404, 410}
+    assert {200, 410} <= {reply.status for reply in replies} <= {200, 400, 403, 404, 410}
     for reply in replies:
         assert b"secret" not in reply.body
         for cursor in re.findall(rb'"cursor": ?"(.*?)"', reply.body):
@@ -149,7 +151,9 @@ def test_a_user_learns_no_name_of_a_foreign_key(
 
 
 @pytest.mark.parametrize("seed", spread(range(6), 6))
-def test_answers_are_right_or_missing(store: Store, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_reads_and_rollback_after_eviction_match_model_or_report_gap(
+    store: Store, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
     monkeypatch.setattr(range_gaps, "_MAX_LEASED_GAPS", 1 + seed % 2)
     rng = Random(seed)
     keys = ["a", "b", "c", "queues/{k}/1", "{k}/a", "{k}/b"]
@@ -161,32 +165,36 @@ def test_answers_are_right_or_missing(store: Store, monkeypatch: pytest.MonkeyPa
         is_leased = rng.random() < 0.5
         value = None if key in state and rng.random() < 0.5 else str(number)
         time = store.set(key, value, ttl="1h" if value and is_leased else None)
-        state = {each: kept for each, kept in state.items() if each != key}
+        state = {other_key: entry for other_key, entry in state.items() if other_key != key}
         states[time] = state = state | ({key: (value, is_leased)} if value else {})
         times[key].insert(0, time)
         if number == 14:
             store.move("g2")
     give_way(store, rng.choice((300, 1000, 9000)))
 
-    for time, then in rng.sample(list(states.items()), 3):
+    for time, past_state in rng.sample(list(states.items()), 3):
         for key in keys:
             read = store.ask(f"GET /v1/kv/{key}", at=time)
             if read.status != 410:
-                assert (read.body.decode() if read.status == 200 else None) == then.get(key, [None])[0]
+                assert (read.body.decode() if read.status == 200 else None) == past_state.get(key, [None])[0]
             else:
-                assert key.startswith(JOBS) or key not in then or then[key][1]
+                assert key.startswith(JOBS) or key not in past_state or past_state[key][1]
         if (listed := store.ask("GET /v1/kv", at=time)).status != 410:
-            assert [each["key"] for each in listed.json["items"]] == sorted(then)
+            assert [item["key"] for item in listed.json["items"]] == sorted(past_state)
     for key in keys:
         versions = store.all("versions", "GET /v1/history", key=key)
-        assert all(each["time"] in (time, None) for each, time in zip(versions, times[key], strict=False))
-    for each in store.all("keys", "GET /v1/history/deleted", prefix=""):
-        assert each["time"] == times[each["key"]][0]
+        assert all(
+            version["time"] in (time, None) for version, time in zip(versions, times[key], strict=False)
+        )
+    for deletion in store.all("keys", "GET /v1/history/deleted", prefix=""):
+        assert deletion["time"] == times[deletion["key"]][0]
 
-    time, then = rng.choice(list(states.items()))
+    time, past_state = rng.choice(list(states.items()))
     gone = [key for key, why in skipped_by_rollback(store, prefix="", to=time).items() if why == "gone"]
     now = store.values()
     for key in keys:
         is_skipped = key in gone or (key.startswith(JOBS) and JOBS in gone)
-        is_left = is_skipped or any(each[key][1] for each in (then, state) if key in each)
-        assert now.get(key) == (state if is_left else then).get(key, [None])[0]
+        is_unchanged = is_skipped or any(
+            snapshot[key][1] for snapshot in (past_state, state) if key in snapshot
+        )
+        assert now.get(key) == (state if is_unchanged else past_state).get(key, [None])[0]

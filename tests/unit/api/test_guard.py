@@ -1,4 +1,4 @@
-"""Web pages of other sites can't use a node, unless they are allowed to; programs aren't restricted."""
+"""Tests for the Origin and Host checks and CORS, which keep other sites' pages from using a node."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def ask(
     host: str | None = "kv:8001",
     version: str = "1.1",
 ) -> Reply:
-    """On a connection of its own."""
+    """Send a request on a new connection, and return the response."""
     with Connection(node) as client:
         lines = [f"{method} {target} HTTP/{version}", *(f"{name}: {value}" for name, value in headers)]
         lines += [] if host is None else [f"Host: {host}"]
@@ -69,7 +69,7 @@ def ask(
 
 @pytest.mark.parametrize(("method", "target", "body"), REQUESTS)
 @pytest.mark.parametrize("headers", FOREIGN.values(), ids=FOREIGN)
-def test_pages_of_other_sites_are_rejected(
+def test_cross_site_request_gets_403_without_cors_headers(
     node: RestNode, method: str, target: str, body: bytes | None, headers: list[tuple[str, str]]
 ) -> None:
     reply = ask(node, method, target, headers, body)
@@ -78,7 +78,7 @@ def test_pages_of_other_sites_are_rejected(
     assert node.service.commands == []
 
 
-def test_pages_must_declare_json_for_etcds_api_too(node: RestNode) -> None:
+def test_browser_request_to_etcd_api_requires_json_content_type(node: RestNode) -> None:
     page = OWN["the node's own page"]
     body = b'{"key": "YQ=="}'
     plain = ask(node, "POST", "/v3/kv/put", [*page, ("Content-Type", "text/plain")], body)
@@ -87,18 +87,20 @@ def test_pages_must_declare_json_for_etcds_api_too(node: RestNode) -> None:
     assert ask(node, "POST", "/v3/kv/put", [*page, ("Content-Type", "application/json")], body).status == 200
 
 
-def test_a_page_without_an_origin_cant_be_allowed(node: RestNode) -> None:
+def test_rejection_of_null_origin_does_not_suggest_allow_origin(node: RestNode) -> None:
     assert "--allow-origin" not in ask(node, "GET", "/v1/kv/a", FOREIGN["a sandboxed frame"]).json["detail"]
 
 
-def test_a_rejection_names_the_option_to_set(node: RestNode) -> None:
+def test_rejection_suggests_allow_origin_or_allow_host_option(node: RestNode) -> None:
     assert f"--allow-origin {APP}" in ask(node, "GET", "/v1/kv/a", [("Origin", APP)]).json["detail"]
     reply = ask(node, "GET", "/v1/kv/a", [], host="kv.example.com:8001")
     assert "--allow-host kv.example.com" in reply.json["detail"]
 
 
 @pytest.mark.parametrize("headers", OWN.values(), ids=OWN)
-def test_others_are_served(node: RestNode, headers: list[tuple[str, str]]) -> None:
+def test_same_origin_and_non_browser_requests_are_served(
+    node: RestNode, headers: list[tuple[str, str]]
+) -> None:
     assert ask(node, "PUT", "/v1/kv/a", headers, b"v").status == 201
     assert ask(node, "GET", "/v1/kv/a", headers).body == b"v"
     typed = [*headers, ("Content-Type", "application/json")]
@@ -119,19 +121,19 @@ FOREIGN_HOSTS = [
 
 
 @pytest.mark.parametrize("host", HOSTS)
-def test_names_that_no_foreign_site_can_have(node: RestNode, host: str) -> None:
+def test_host_header_with_ip_address_or_private_name_is_accepted(node: RestNode, host: str) -> None:
     assert ask(node, "GET", "/livez", [], host=host).status == 200
     assert ask(node, "GET", "/v1/kv/a", [], host=host).status == 404
 
 
 @pytest.mark.parametrize("host", FOREIGN_HOSTS)
-def test_names_that_one_could_have(node: RestNode, host: str) -> None:
+def test_host_header_with_unknown_public_name_gets_403(node: RestNode, host: str) -> None:
     for target in ("/v1/kv/a", "/v1/kv?prefix=", "/livez"):
         reply = ask(node, "GET", target, [], host=host)
         assert (reply.status, reply.json["code"]) == (403, "unknown_host")
 
 
-def test_what_members_advertise(node: RestNode) -> None:
+def test_host_names_advertised_by_members_are_accepted(node: RestNode) -> None:
     view = PeerView(NodeId("n2"), "10.0.0.2:9001", True, "https://KV2.example.com:8001/", None, None)
     assert ask(node, "GET", "/livez", [], host="kv2.example.com").status == 403
     node.service.peer_views = [view, replace(view, client_url=None), replace(view, client_url="http://[")]
@@ -141,13 +143,13 @@ def test_what_members_advertise(node: RestNode) -> None:
     assert ask(node, "GET", "/livez", [], host="kv3.example.com:8001").status == 200
 
 
-def test_the_host_of_an_absolute_target_counts(node: RestNode) -> None:
+def test_host_in_absolute_request_target_overrides_host_header(node: RestNode) -> None:
     assert ask(node, "GET", "http://pages.example/livez", [], host="localhost").status == 403
     assert ask(node, "GET", "http://[::1]:8001/livez", [], host="pages.example").status == 200
 
 
-def test_one_host_is_needed(node: RestNode) -> None:
-    """... by HTTP/1.1; health checks of load balancers still speak 1.0."""
+def test_single_valid_host_header_is_required_except_in_http_1_0(node: RestNode) -> None:
+    """Load balancer health checks still use HTTP/1.0."""
     assert ask(node, "GET", "/livez", [], host=None).status == 400
     assert ask(node, "GET", "/livez", [("Host", "localhost")], host="localhost").status == 400
     assert ask(node, "GET", "/livez", [], host="a b").status == 400
@@ -155,7 +157,7 @@ def test_one_host_is_needed(node: RestNode) -> None:
     assert ask(node, "GET", "/livez", [], host=None, version="1.0").status == 200
 
 
-def test_allowed_hosts(loop: MemoryLoop) -> None:
+def test_allow_host_accepts_only_exact_names_and_wildcard_subdomains(loop: MemoryLoop) -> None:
     node = RestNode(loop, replace(LIMITS, allow_host=("kv.example", "*.db.example")))
     try:
         for host, status in (
@@ -172,8 +174,8 @@ def test_allowed_hosts(loop: MemoryLoop) -> None:
         node.close()
 
 
-def test_a_known_request_is_checked_as_any_other(node: RestNode) -> None:
-    """Header lines that were seen before aren't parsed again; rejected ones are never remembered."""
+def test_repeated_requests_get_same_host_and_origin_check_result(node: RestNode) -> None:
+    """Header lines that were seen before aren't parsed again; rejected lines are never cached."""
     for host, status in (("localhost", 404), ("pages.example", 403)):
         for _ in range(3):
             assert ask(node, "GET", "/v1/kv/a", [], host=host).status == status
@@ -186,7 +188,7 @@ def test_a_known_request_is_checked_as_any_other(node: RestNode) -> None:
 
 @pytest.fixture
 def open_node(loop: MemoryLoop) -> Iterator[RestNode]:
-    """Pages of ``APP`` may use it."""
+    """A node that allows requests from the app's origin."""
     node = RestNode(loop, replace(LIMITS, allow_origin=(APP,)))
     yield node
     node.close()
@@ -195,8 +197,7 @@ def open_node(loop: MemoryLoop) -> Iterator[RestNode]:
 CROSS = [("Origin", APP), ("Sec-Fetch-Site", "cross-site")]
 
 
-def test_a_page_that_is_allowed_may_read_every_answer(open_node: RestNode) -> None:
-    """... also errors, streams and backups."""
+def test_allowed_origin_gets_cors_headers_on_success_and_error_responses(open_node: RestNode) -> None:
     assert ask(open_node, "PUT", "/v1/kv/a", CROSS, b"v").status == 201
     for method, target in (
         *(
@@ -217,19 +218,19 @@ def test_a_page_that_is_allowed_may_read_every_answer(open_node: RestNode) -> No
 
 
 @pytest.mark.parametrize("target", ["/v1/watch?key=a", "/v1/snapshot"])
-def test_it_may_read_streams(open_node: RestNode, target: str) -> None:
+def test_allowed_origin_gets_cors_header_on_streamed_responses(open_node: RestNode, target: str) -> None:
     with streamed(open_node, target, CROSS) as reply:
         assert (reply.status, reply.headers["Access-Control-Allow-Origin"]) == (200, APP)
 
 
-def test_a_browser_that_asks_first(open_node: RestNode) -> None:
-    asked = [
+def test_preflight_from_allowed_origin_permits_requested_method_and_headers(open_node: RestNode) -> None:
+    preflight_headers = [
         *CROSS,
         ("Access-Control-Request-Method", "PUT"),
         ("Access-Control-Request-Headers", "content-type,if-match"),
         ("Access-Control-Request-Private-Network", "true"),
     ]
-    reply = ask(open_node, "OPTIONS", "/v1/kv/a", asked)
+    reply = ask(open_node, "OPTIONS", "/v1/kv/a", preflight_headers)
     assert (reply.status, reply.body) == (200, b"")
     assert reply.headers["access-control-allow-origin"] == APP
     assert {"PUT", "DELETE"} <= set(reply.headers["access-control-allow-methods"].split(", "))
@@ -238,7 +239,7 @@ def test_a_browser_that_asks_first(open_node: RestNode) -> None:
     assert open_node.service.commands == []
 
 
-def test_all_sites(loop: MemoryLoop) -> None:
+def test_wildcard_allow_origin_accepts_any_origin_but_still_checks_host(loop: MemoryLoop) -> None:
     node = RestNode(loop, replace(LIMITS, allow_origin=("*",)))
     try:
         for headers in FOREIGN.values():
@@ -251,7 +252,7 @@ def test_all_sites(loop: MemoryLoop) -> None:
         node.close()
 
 
-def test_all_headers_may_be_read() -> None:
+def test_cors_exposes_all_response_headers_in_openapi_document() -> None:
     assert set(DOCUMENT["components"]["headers"]) <= set(EXPOSED_HEADERS.split(", "))
 
 
@@ -267,28 +268,35 @@ def test_all_headers_may_be_read() -> None:
         ("POST", "/v1/cluster/members", b'{"id": "n4", "address": "d:4"}'),
     ],
 )
-def test_pages_say_the_type_of_documents(node: RestNode, method: str, target: str, body: bytes) -> None:
-    """Programs needn't; curl says that it is a form."""
+def test_only_browser_requests_must_declare_json_content_type(
+    node: RestNode, method: str, target: str, body: bytes
+) -> None:
+    """Other clients are exempt, because curl sends a form content type by default."""
     form = "application/x-www-form-urlencoded"
     text = "text/plain;charset=UTF-8"
     for sender in OWN.values():
-        for sent in (None, form, text, "Application/JSON; charset=utf-8"):
-            headers = sender + ([] if sent is None else [("Content-Type", sent)])
+        for content_type in (None, form, text, "Application/JSON; charset=utf-8"):
+            headers = sender + ([] if content_type is None else [("Content-Type", content_type)])
             reply = ask(node, method, target, headers, body)
-            if not sender or (sent and "JSON" in sent):
-                assert reply.status in (200, 201), (sender, sent)
+            if not sender or (content_type and "JSON" in content_type):
+                assert reply.status in (200, 201), (sender, content_type)
             else:
-                assert (reply.status, reply.json["code"]) == (415, "unsupported_media_type"), (sender, sent)
+                assert (reply.status, reply.json["code"]) == (415, "unsupported_media_type"), (
+                    sender,
+                    content_type,
+                )
 
 
-def test_a_page_may_send_no_document_at_all(node: RestNode) -> None:
-    own = OWN["the node's own page"]
-    assert ask(node, "POST", "/v1/cluster/leader", own, b"").status == 200
-    assert ask(node, "DELETE", "/v1/cluster/members/n2", own).status == 200
+def test_browser_request_without_body_needs_no_content_type(node: RestNode) -> None:
+    headers = OWN["the node's own page"]
+    assert ask(node, "POST", "/v1/cluster/leader", headers, b"").status == 200
+    assert ask(node, "DELETE", "/v1/cluster/members/n2", headers).status == 200
 
 
-def test_a_value_is_no_page_of_the_node(node: RestNode, client: Connection) -> None:
-    """Shown in a browser, one that somebody stored has no rights here; other sites can't load it."""
+def test_stored_html_is_served_with_sandbox_and_same_origin_headers(
+    node: RestNode, client: Connection
+) -> None:
+    """A stored page must not run with the node's origin, and other sites must not be able to load it."""
     client.request("PUT", "/v1/kv/a", [("Content-Type", "text/html")], b"<script>")
     headers = client.request("GET", "/v1/kv/a").headers
     assert headers["content-security-policy"] == "sandbox"

@@ -1,4 +1,4 @@
-"""Whatever a user sends, it sees and changes only what its roles permit."""
+"""Property test for key permissions: a user reads and changes only the keys that their roles permit."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ HIDDEN = ("b", "own", "own0", "z", "\x01", "\0lock/b\0x", "\0service/b\0x")
 KEYS = st.sampled_from(["own/a", "own/b", "own/", "own/\uffff", "", *HIDDEN])
 LEASE = 7
 
-VALID = st.sampled_from(["own/a", "own/b", "own/", "b", "own0", "z"])  # others are rejected with all the rest
+# Invalid keys fail the whole request.
+VALID = st.sampled_from(["own/a", "own/b", "own/", "b", "own0", "z"])
 RANGES = st.fixed_dictionaries({"prefix": VALID}) | st.fixed_dictionaries(
     {"start": VALID}, optional={"end": VALID}
 )
@@ -35,8 +36,8 @@ COMPARES = st.fixed_dictionaries({"key": VALID, "target": st.just("exists")}, op
 
 
 def transactions(operations: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
-    some = st.lists(operations, max_size=2)
-    return st.fixed_dictionaries({"if": st.lists(COMPARES, max_size=1), "then": some, "else": some})
+    branch = st.lists(operations, max_size=2)
+    return st.fixed_dictionaries({"if": st.lists(COMPARES, max_size=1), "then": branch, "else": branch})
 
 
 OPERATIONS = st.recursive(
@@ -94,8 +95,8 @@ async def fill(node: RestNode) -> None:
         await node.service.propose(
             encode_put(key.encode(), b"secret" if key in HIDDEN else b"1", lease=lease)
         )
-    own = Permission(frozenset({Action.READ, Action.WRITE, Action.WATCH}), b"own/", b"own0")
-    await database.accounts.put_role("own", [own], deadline=inf)
+    permission = Permission(frozenset({Action.READ, Action.WRITE, Action.WATCH}), b"own/", b"own0")
+    await database.accounts.put_role("own", [permission], deadline=inf)
     await database.accounts.put_user("ada", roles=["own"], password_hash=None, deadline=inf)
 
 
@@ -107,7 +108,9 @@ def headers(node: RestNode) -> Headers:
 
 @given(request=REQUESTS)
 @examples(100)
-def test_other_keys_stay_hidden(node: RestNode, headers: Headers, request: Sent) -> None:
+def test_random_request_neither_reveals_nor_changes_forbidden_values(
+    node: RestNode, headers: Headers, request: Sent
+) -> None:
     method, path, document = request
     with Connection(node) as client:
         reply = client.request(

@@ -1,4 +1,4 @@
-"""Keys with a TTL can't use up the leases that locks and workers need."""
+"""Tests for the lease reserve: keys with a TTL can't use up the leases that locks and workers need."""
 
 from __future__ import annotations
 
@@ -43,7 +43,9 @@ WRITES: dict[str, Callable[[Curl, int], object]] = {
 
 @pytest.mark.parametrize("has_user", [False, True])
 @pytest.mark.parametrize("write", WRITES)
-def test_locks_services_and_workers_still_get_leases(loop: MemoryLoop, write: str, *, has_user: bool) -> None:
+def test_locks_services_and_workers_get_leases_after_ttl_keys_hit_limit(
+    loop: MemoryLoop, write: str, *, has_user: bool
+) -> None:
     with closing(RestNode(loop, root_token=ROOT_TOKEN if has_user else None)) as node:
         curl = Curl(node)
         if has_user:
@@ -58,7 +60,7 @@ def test_locks_services_and_workers_still_get_leases(loop: MemoryLoop, write: st
         curl.do("POST /v1/leases", ttl="1h")
 
 
-def test_all_keys_of_a_request_count_and_those_in_progress(node: RestNode) -> None:
+def test_ttl_key_limit_counts_all_keys_in_request_and_in_flight_writes(node: RestNode) -> None:
     curl = Curl(node)
     assert curl.refusal("POST /v1/txn", then=puts(*range(13))) == REFUSED
     with Hold(node, node.service, "propose") as hold:
@@ -69,7 +71,7 @@ def test_all_keys_of_a_request_count_and_those_in_progress(node: RestNode) -> No
     curl.do("POST /v1/batch", ops=puts(*"ab"))
 
 
-def test_a_key_can_be_renewed_and_a_retry_gets_its_result(node: RestNode) -> None:
+def test_ttl_renewal_and_idempotent_retry_succeed_at_ttl_key_limit(node: RestNode) -> None:
     curl = Curl(node)
     first = curl.once("key").do("PUT /v1/kv/gone?ttl=1h")
     curl.do("DELETE /v1/kv/gone")

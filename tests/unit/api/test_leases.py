@@ -1,4 +1,4 @@
-"""``/v1/leases``: grant, show, renew and revoke."""
+"""Tests for ``/v1/leases``: granting, reading, renewing and revoking leases."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ def propose(node: RestNode, command: bytes) -> None:
     node.run(node.service.propose(command))
 
 
-def test_a_life(node: RestNode, client: Connection) -> None:
+def test_keepalive_resets_lease_ttl_and_revoke_deletes_attached_keys(
+    node: RestNode, client: Connection
+) -> None:
     node.service.time_ms = 5_000
     node.service.leads = True
     reply = client.request("POST", "/v1/leases", body=b'{"ttl": "30s"}')
@@ -31,11 +33,11 @@ def test_a_life(node: RestNode, client: Connection) -> None:
     propose(node, encode_put(b"b\xff", b"", lease=1))
     propose(node, encode_put(b"a", b"", lease=1))
     node.service.time_ms = 15_000
-    shown = {"lease": 1, "ttl_ms": 30_000, "remaining_ms": 20_000, "exact": True}
+    expected = {"lease": 1, "ttl_ms": 30_000, "remaining_ms": 20_000, "exact": True}
     reply = client.request("GET", "/v1/leases/1")
-    assert (reply.status, reply.json) == (200, {**shown, "keys": [{"key": "a"}, {"key_base64": "Yv8="}]})
+    assert (reply.status, reply.json) == (200, {**expected, "keys": [{"key": "a"}, {"key_base64": "Yv8="}]})
     assert reply.headers["raftkv-revision"] == "2"
-    assert client.request("GET", "/v1/leases").json == {"leases": [shown], "after": None}
+    assert client.request("GET", "/v1/leases").json == {"leases": [expected], "after": None}
     reply = client.request("POST", "/v1/leases/1/keepalive")
     assert (reply.status, reply.json) == (200, {"lease": 1, "ttl_ms": 30_000, "fencing_tokens": []})
     assert client.request("GET", "/v1/leases/1").json["remaining_ms"] == 30_000
@@ -48,7 +50,9 @@ def test_a_life(node: RestNode, client: Connection) -> None:
     assert client.request("GET", "/v1/leases").json == {"leases": [], "after": None}
 
 
-def test_it_ends_in_cluster_time(node: RestNode, client: Connection) -> None:
+def test_lease_and_attached_key_expire_when_cluster_time_reaches_ttl(
+    node: RestNode, client: Connection
+) -> None:
     lease = grant(client)
     propose(node, encode_put(b"a", b"", lease=lease))
     node.service.time_ms = 29_999
@@ -61,19 +65,19 @@ def test_it_ends_in_cluster_time(node: RestNode, client: Connection) -> None:
     assert client.request("GET", "/v1/kv/a").status == 404
 
 
-def test_who_does_not_lead_says_that_it_may_be_less(node: RestNode, client: Connection) -> None:
+def test_follower_marks_remaining_ttl_as_inexact(node: RestNode, client: Connection) -> None:
     assert client.request("GET", f"/v1/leases/{grant(client)}").json["exact"] is False
 
 
-def test_an_id_of_ones_own(client: Connection) -> None:
+def test_client_chosen_lease_id_is_granted_and_duplicate_gets_409(client: Connection) -> None:
     assert grant(client, b'{"ttl": "1h", "id": 77}') == 77
     reply = client.request("POST", "/v1/leases", body=b'{"ttl": "1h", "id": 77}')
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (409, "lease_exists", "not_applied")
     assert grant(client) == 78
 
 
-def test_no_id_leaves_later_leases_without_one_that_can_be_said(client: Connection) -> None:
-    """The ids that the store gives go on from the largest there was."""
+def test_client_chosen_lease_id_is_capped_so_generated_ids_stay_usable(client: Connection) -> None:
+    """Generated IDs continue from the largest ID so far."""
     largest = MAX_CLIENT_CHOSEN_ID
     assert grant(client, b'{"ttl": "30s", "id": %d}' % largest) == largest
     assert client.request("POST", f"/v1/leases/{grant(client)}/keepalive").status == 200
@@ -82,18 +86,18 @@ def test_no_id_leaves_later_leases_without_one_that_can_be_said(client: Connecti
         assert (reply.status, reply.json["code"]) == (400, "bad_request")
 
 
-def test_pages(client: Connection) -> None:
+def test_paginated_listing_returns_all_leases_in_id_order(client: Connection) -> None:
     leases = [grant(client, b'{"ttl": "1h", "id": %d}' % number) for number in (9, 2, 5, 100)]
-    found = []
+    listed = []
     after = 0
     while after is not None:
         page = client.request("GET", f"/v1/leases?limit=3&after={after}").json
-        found += [each["lease"] for each in page["leases"]]
+        listed += [entry["lease"] for entry in page["leases"]]
         after = page["after"]
-    assert found == sorted(leases)
+    assert listed == sorted(leases)
 
 
-def test_a_repeated_grant_is_one(client: Connection) -> None:
+def test_grant_retried_with_idempotency_key_creates_single_lease(client: Connection) -> None:
     headers = [("Idempotency-Key", "k1")]
     replies = [client.request("POST", "/v1/leases", headers, b'{"ttl": "30s"}') for _ in range(2)]
     assert [reply.json["lease"] for reply in replies] == [1, 1]
@@ -102,7 +106,9 @@ def test_a_repeated_grant_is_one(client: Connection) -> None:
     assert (reply.status, reply.json["code"]) == (422, "token_reused")
 
 
-def test_a_keepalive_is_never_answered_from_memory(node: RestNode, client: Connection) -> None:
+def test_keepalive_with_repeated_idempotency_key_still_renews_lease(
+    node: RestNode, client: Connection
+) -> None:
     lease = grant(client)
     for _ in range(2):
         node.service.time_ms += 20_000
@@ -111,7 +117,7 @@ def test_a_keepalive_is_never_answered_from_memory(node: RestNode, client: Conne
     assert client.request("GET", f"/v1/leases/{lease}").json["remaining_ms"] == 30_000
 
 
-def test_msgpack(client: Connection) -> None:
+def test_msgpack_grant_request_gets_msgpack_response(client: Connection) -> None:
     headers = [("Content-Type", "application/msgpack")]
     reply = client.request("POST", "/v1/leases", headers, msgpack.packb({"ttl": "30s"}))
     assert reply.headers["content-type"] == "application/msgpack"
@@ -143,7 +149,7 @@ def test_msgpack(client: Connection) -> None:
         ("DELETE", "/v1/leases/1?x=1", None),
     ],
 )
-def test_what_is_refused(
+def test_invalid_lease_request_gets_400_and_proposes_nothing(
     node: RestNode, client: Connection, method: str, target: str, body: bytes | None
 ) -> None:
     reply = client.request(method, target, body=body)
@@ -159,17 +165,19 @@ def test_what_is_refused(
         ("GET", "/v1/leases/1/keepalive", "POST"),
     ],
 )
-def test_a_wrong_method(client: Connection, method: str, target: str, allow: str) -> None:
+def test_unsupported_method_gets_405_with_allow_header(
+    client: Connection, method: str, target: str, allow: str
+) -> None:
     reply = client.request(method, target)
     assert (reply.status, reply.headers["allow"]) == (405, allow)
 
 
-def test_nothing_else_is_there(client: Connection) -> None:
+def test_unknown_lease_subpath_gets_404(client: Connection) -> None:
     assert client.request("POST", "/v1/leases/1/keepalive/x").status == 404
     assert client.request("POST", "/v1/leases/1/x").status == 404
 
 
-def test_a_look_is_as_fresh_as_any_read(node: RestNode, client: Connection) -> None:
+def test_lease_reads_require_quorum_unless_stale(node: RestNode, client: Connection) -> None:
     lease = grant(client)
     node.service.barrier_error = NoQuorum("no leader")
     for path in (f"/v1/leases/{lease}", "/v1/leases"):
@@ -177,21 +185,21 @@ def test_a_look_is_as_fresh_as_any_read(node: RestNode, client: Connection) -> N
         assert client.request("GET", f"{path}?consistency=stale").status == 200
 
 
-def test_a_compare_takes_the_negative_ids_of_etcd(client: Connection) -> None:
+def test_lease_comparison_accepts_negative_etcd_lease_id(client: Connection) -> None:
     body = b'{"if": [{"key": "a", "target": "lease", "op": ">", "value": -5}]}'
     assert client.request("POST", "/v1/txn", body=body).json["succeeded"]
 
 
-def test_a_revocation_can_grant_the_next_lease(client: Connection) -> None:
+def test_revoke_with_new_ttl_grants_replacement_lease(client: Connection) -> None:
     old = grant(client)
     reply = client.request("DELETE", f"/v1/leases/{old}?new_ttl=7s")
     new = reply.json["new_lease"]
     leases = client.request("GET", "/v1/leases").json["leases"]
-    assert [(each["lease"], each["ttl_ms"]) for each in leases] == [(new, 7_000)]
+    assert [(entry["lease"], entry["ttl_ms"]) for entry in leases] == [(new, 7_000)]
     assert new != old
 
 
-def test_a_lease_is_revoked_although_the_next_one_is_refused(
+def test_lease_is_revoked_even_if_replacement_exceeds_lease_limit(
     client: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old = grant(client)

@@ -1,5 +1,6 @@
-"""``/v1/locks`` and ``/v1/elections``: what is asked and answered. What there is to a queue is tested in
-``tests/unit/database/test_locks.py``.
+"""Tests for the requests and responses of ``/v1/locks`` and ``/v1/elections``.
+
+The wait queue itself is tested in ``tests/unit/database/test_locks.py``.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ BOTH = pytest.mark.parametrize(
 def acquire(client: Connection, path: str, body: bytes = TTL) -> dict[str, Any]:
     reply = client.request("POST", path, body=body)
     assert reply.status == 200, reply
-    found: dict[str, Any] = reply.json
-    return found
+    grant: dict[str, Any] = reply.json
+    return grant
 
 
 @contextmanager
 def waiting(node: RestNode, queue: LockId, path: str, body: bytes = TTL) -> Iterator[Connection]:
-    """A client whose request has its place in the queue."""
+    """Yield a client whose request has joined the wait queue."""
     before = len(list(LockQueue(node.store, queue)))
     with Connection(node) as client:
         head = f"POST {path}?wait=60s HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}\r\n\r\n"
@@ -42,23 +43,25 @@ def waiting(node: RestNode, queue: LockId, path: str, body: bytes = TTL) -> Iter
 
 
 @BOTH
-def test_a_life(node: RestNode, client: Connection, path: str, kind: bytes, holder: str) -> None:
+def test_release_passes_lock_to_waiter_with_next_fencing_token(
+    node: RestNode, client: Connection, path: str, kind: bytes, holder: str
+) -> None:
     queue = LockId(kind, b"a/b")
     name = "a%2Fb"
-    nobody = client.request("GET", f"{path}/{name}")
-    assert (nobody.status, nobody.json) == (200, {"name": "a/b", holder: None, "waiters": 0, "revision": 0})
+    unheld = client.request("GET", f"{path}/{name}")
+    assert (unheld.status, unheld.json) == (200, {"name": "a/b", holder: None, "waiters": 0, "revision": 0})
     first = acquire(client, f"{path}/{name}", b'{"ttl": "10s", "value": "me"}')
-    (place,) = list(LockQueue(node.store, queue))
+    (entry,) = list(LockQueue(node.store, queue))
     assert first == {
         "name": "a/b",
         "lease": 1,
         "fencing_token": 1,
         "value": "me",
-        "key": place.key.decode(),
+        "key": entry.key.decode(),
     }
     with waiting(node, queue, f"{path}/{name}", b'{"ttl": "10s", "value_base64": "/w=="}') as other:
-        shown = client.request("GET", f"{path}/{name}").json
-        assert shown == {
+        state = client.request("GET", f"{path}/{name}").json
+        assert state == {
             "name": "a/b",
             holder: {"lease": 1, "fencing_token": 1, "value": "me"},
             "waiters": 1,
@@ -75,7 +78,9 @@ def test_a_life(node: RestNode, client: Connection, path: str, kind: bytes, hold
 
 
 @BOTH
-def test_what_is_held(client: Connection, path: str, kind: bytes, holder: str) -> None:
+def test_acquiring_held_lock_gets_409_and_leaves_no_waiter(
+    client: Connection, path: str, kind: bytes, holder: str
+) -> None:
     acquire(client, f"{path}/x")
     for query in ("", "?wait=0s", "?wait=1ms"):
         reply = client.request("POST", f"{path}/x{query}", body=TTL)
@@ -86,14 +91,16 @@ def test_what_is_held(client: Connection, path: str, kind: bytes, holder: str) -
 
 
 @BOTH
-def test_the_holder_is_named(client: Connection, path: str, kind: bytes, holder: str) -> None:
+def test_lock_held_error_includes_holder_value(
+    client: Connection, path: str, kind: bytes, holder: str
+) -> None:
     acquire(client, f"{path}/x", b'{"ttl": "10s", "value": "web-3"}')
     reply = client.request("POST", f"{path}/x", body=TTL)
     assert reply.json["holder"] == {"lease": 1, "fencing_token": 1, "value": "web-3"}
     assert "'x' is held by 'web-3' (lease 1)" in reply.json["detail"]
 
 
-def test_with_a_lease_of_its_own(client: Connection) -> None:
+def test_lock_with_existing_lease_is_idempotent_and_released_on_revoke(client: Connection) -> None:
     assert client.request("POST", "/v1/leases", body=TTL).json["lease"] == 1
     tokens = {acquire(client, "/v1/locks/x", b'{"lease": 1}')["fencing_token"] for _ in range(2)}
     assert tokens == {1}
@@ -106,7 +113,7 @@ def test_with_a_lease_of_its_own(client: Connection) -> None:
     assert client.request("GET", "/v1/locks/x").json["holder"] is None
 
 
-def test_a_client_that_goes_away_leaves_the_queue(node: RestNode, client: Connection) -> None:
+def test_disconnected_waiter_is_removed_from_wait_queue(node: RestNode, client: Connection) -> None:
     acquire(client, "/v1/locks/x")
     queue = LockId(LOCK, b"x")
     with waiting(node, queue, "/v1/locks/x") as other, waiting(node, queue, "/v1/locks/x") as last:
@@ -116,7 +123,7 @@ def test_a_client_that_goes_away_leaves_the_queue(node: RestNode, client: Connec
         assert last.reply().status == 200
 
 
-def test_a_repeated_request_finds_its_place(client: Connection) -> None:
+def test_acquire_retried_with_idempotency_key_returns_same_fencing_token(client: Connection) -> None:
     headers = [("Idempotency-Key", "k1")]
     replies = [client.request("POST", "/v1/locks/x?wait=1s", headers, TTL) for _ in range(2)]
     assert [reply.json["fencing_token"] for reply in replies] == [1, 1]
@@ -124,7 +131,7 @@ def test_a_repeated_request_finds_its_place(client: Connection) -> None:
     assert (reply.status, reply.json["code"]) == (422, "token_reused")
 
 
-def test_a_leader_proclaims(client: Connection) -> None:
+def test_only_election_leader_can_proclaim_new_value(client: Connection) -> None:
     leader = acquire(client, "/v1/elections/e", b'{"ttl": "10s", "value": "one"}')
     reply = client.request("PUT", "/v1/elections/e?lease=1", body=b'{"value": "uno"}')
     assert (reply.status, reply.json) == (200, {**leader, "value": "uno"})
@@ -135,30 +142,34 @@ def test_a_leader_proclaims(client: Connection) -> None:
     assert (reply.status, reply.headers["allow"]) == (405, "DELETE, GET, HEAD, POST")
 
 
-def once(client: Connection, method: str, path: str, token: str, body: bytes = b"") -> tuple[int, Any]:
-    reply = client.request(method, path, [("Idempotency-Key", token)], body)
+def once(
+    client: Connection, method: str, path: str, idempotency_key: str, body: bytes = b""
+) -> tuple[int, Any]:
+    reply = client.request(method, path, [("Idempotency-Key", idempotency_key)], body)
     return reply.status, reply.json
 
 
 @PATHS
-def test_a_repeated_release_is_done_once(client: Connection, path: str) -> None:
+def test_retried_release_returns_first_result_and_keeps_reacquired_lock(
+    client: Connection, path: str
+) -> None:
     lease = client.request("POST", "/v1/leases", body=TTL).json["lease"]
     body = b'{"lease": %d}' % lease
-    released = f"{path}/l?lease={lease}"
-    nothing = once(client, "DELETE", released, "early")
-    assert nothing == (200, {"deleted": 0, "revision": 0})
+    release_path = f"{path}/l?lease={lease}"
+    noop_result = once(client, "DELETE", release_path, "early")
+    assert noop_result == (200, {"deleted": 0, "revision": 0})
     acquire(client, f"{path}/l", body)
-    assert once(client, "DELETE", released, "early") == nothing, "as it was answered the first time"
-    done = once(client, "DELETE", released, "a")
-    assert done == (200, {"deleted": 1, "revision": 2})
-    again = acquire(client, f"{path}/l", body)
-    assert once(client, "DELETE", released, "a") == done
-    assert client.request("GET", f"{path}/l").json["revision"] == again["fencing_token"] == 3
+    assert once(client, "DELETE", release_path, "early") == noop_result, "as it was answered the first time"
+    release_result = once(client, "DELETE", release_path, "a")
+    assert release_result == (200, {"deleted": 1, "revision": 2})
+    reacquired = acquire(client, f"{path}/l", body)
+    assert once(client, "DELETE", release_path, "a") == release_result
+    assert client.request("GET", f"{path}/l").json["revision"] == reacquired["fencing_token"] == 3
     assert once(client, "DELETE", f"{path}/other?lease={lease}", "a")[0] == 422
-    assert once(client, "DELETE", released, "b") == (200, {"deleted": 1, "revision": 4})
+    assert once(client, "DELETE", release_path, "b") == (200, {"deleted": 1, "revision": 4})
 
 
-def test_a_repeated_proclamation_is_done_once(client: Connection) -> None:
+def test_retried_proclaim_returns_first_result_without_reapplying_value(client: Connection) -> None:
     leader = acquire(client, "/v1/elections/e", b'{"ttl": "10s", "value": "me"}')
     path = f"/v1/elections/e?lease={leader['lease']}"
     first = once(client, "PUT", path, "a", b'{"value": "one"}')
@@ -172,7 +183,7 @@ def test_a_repeated_proclamation_is_done_once(client: Connection) -> None:
     assert once(client, "PUT", path, "c", b'{"value": "one"}')[0] == 409
 
 
-def test_locks_elections_and_keys_are_apart(client: Connection) -> None:
+def test_locks_elections_and_keys_have_separate_namespaces(client: Connection) -> None:
     acquire(client, "/v1/locks/x")
     acquire(client, "/v1/elections/x")
     assert client.request("GET", "/v1/kv").json["items"] == []
@@ -181,25 +192,25 @@ def test_locks_elections_and_keys_are_apart(client: Connection) -> None:
 
 
 @PATHS
-def test_a_transaction_may_depend_on_who_holds_it(client: Connection, path: str) -> None:
+def test_fencing_token_comparison_succeeds_only_while_lock_is_held(client: Connection, path: str) -> None:
     held = acquire(client, f"{path}/x")
-    there = {"key": held["key"], "target": "fencing_token", "value": held["fencing_token"]}
+    fence = {"key": held["key"], "target": "fencing_token", "value": held["fencing_token"]}
     put = {"put": {"key": "k", "value": "v"}}
 
     def transact(**parts: Any) -> Reply:
         return client.request("POST", "/v1/txn", body=json.dumps(parts).encode())
 
-    assert transact(**{"if": [there], "then": [put]}).json["succeeded"]
-    assert not transact(**{"if": [{**there, "value": 9}], "then": [put]}).json["succeeded"]
-    assert not transact(**{"if": [{**there, "target": "create_revision"}]}).json["succeeded"]  # another key
+    assert transact(**{"if": [fence], "then": [put]}).json["succeeded"]
+    assert not transact(**{"if": [{**fence, "value": 9}], "then": [put]}).json["succeeded"]
+    assert not transact(**{"if": [{**fence, "target": "create_revision"}]}).json["succeeded"]  # another key
     assert transact(then=[{"delete": {"key": held["key"]}}]).json["results"] == [{"delete": {"deleted": 0}}]
     for other in ({"key": "\0service/x\0i"}, {"key": "\0auth/changed"}, {"key": "k"}, {"end": "z"}):
-        check_refused(transact(**{"if": [there | other]}))
+        check_refused(transact(**{"if": [fence | other]}))
     everything = {"key": held["key"], "end": "", "target": "exists", "value": False}
     assert client.request("DELETE", "/v1/kv/k").status == 200
-    assert transact(**{"if": [everything]}).json["succeeded"]  # no range has it
+    assert transact(**{"if": [everything]}).json["succeeded"]  # No range includes the lock's key.
     assert client.request("DELETE", f"{path}/x?fencing_token={held['fencing_token']}").status == 200
-    assert not transact(**{"if": [there], "then": [put]}).json["succeeded"]
+    assert not transact(**{"if": [fence], "then": [put]}).json["succeeded"]
 
 
 def check_refused(reply: Reply) -> None:
@@ -234,29 +245,31 @@ def check_refused(reply: Reply) -> None:
         ("DELETE", "/x?fencing_token=0", None),
     ],
 )
-def test_what_is_refused(
+def test_invalid_lock_request_gets_400_and_proposes_nothing(
     node: RestNode, client: Connection, *, path: str, method: str, rest: str, body: bytes | None
 ) -> None:
     check_refused(client.request(method, path + rest, body=body))
     assert node.service.commands == []
 
 
-def test_what_is_refused_of_a_proclamation(client: Connection) -> None:
+def test_proclaim_without_lease_or_with_ttl_gets_400(client: Connection) -> None:
     acquire(client, "/v1/elections/e")
     check_refused(client.request("PUT", "/v1/elections/e", body=b"{}"))
     check_refused(client.request("PUT", "/v1/elections/e?lease=1", body=b'{"ttl": "1s"}'))
 
 
-def test_a_long_name_is_refused(client: Connection) -> None:
+def test_overlong_lock_name_gets_413(client: Connection) -> None:
     assert client.request("POST", f"/v1/locks/{'n' * 65}", body=TTL).status == 413
 
 
-def test_a_key_that_can_not_be_is_refused(client: Connection) -> None:
+def test_overlong_idempotency_key_gets_400(client: Connection) -> None:
     check_refused(client.request("POST", "/v1/locks/x", [("Idempotency-Key", "k" * 257)], TTL))
 
 
 @PATHS
-def test_a_look_is_as_fresh_as_any_read(node: RestNode, client: Connection, path: str) -> None:
+def test_lock_read_and_release_require_quorum_but_stale_read_does_not(
+    node: RestNode, client: Connection, path: str
+) -> None:
     node.service.barrier_error = NoQuorum("no leader")
     assert client.request("GET", f"{path}/x").status == 503
     assert client.request("GET", f"{path}/x?consistency=stale").status == 200
@@ -264,22 +277,23 @@ def test_a_look_is_as_fresh_as_any_read(node: RestNode, client: Connection, path
 
 
 @BOTH
-def test_a_kept_place_outlasts_its_requests(
+def test_keep_place_retains_queue_position_after_wait_times_out(
     node: RestNode, client: Connection, path: str, kind: bytes, holder: str
 ) -> None:
     first = acquire(client, f"{path}/job")
     queue = LockId(kind, b"job")
     body = json.dumps({"lease": client.request("POST", "/v1/leases", body=TTL).json["lease"]}).encode()
-    keeping = f"{path}/job?wait=1ms&keep_place=true"
-    assert client.request("POST", keeping, body=body).json["code"] == "lock_held"
-    (_, place), revision = LockQueue(node.store, queue), node.store.revision
-    assert client.request("POST", keeping, body=body).json["code"] == "lock_held"
+    keep_place_path = f"{path}/job?wait=1ms&keep_place=true"
+    assert client.request("POST", keep_place_path, body=body).json["code"] == "lock_held"
+    _, waiter = LockQueue(node.store, queue)
+    revision = node.store.revision
+    assert client.request("POST", keep_place_path, body=body).json["code"] == "lock_held"
     assert node.store.revision == revision
     client.request("DELETE", f"{path}/job?lease={first['lease']}")
-    assert acquire(client, keeping, body)["fencing_token"] == place.fencing_token
+    assert acquire(client, keep_place_path, body)["fencing_token"] == waiter.fencing_token
 
 
 @pytest.mark.parametrize(("query", "body"), [("&wait=1s", TTL), ("", b'{"lease": 1}')])
-def test_keeping_a_place_requires_a_lease_and_a_wait(client: Connection, query: str, body: bytes) -> None:
+def test_keep_place_without_lease_or_wait_gets_400(client: Connection, query: str, body: bytes) -> None:
     reply = client.request("POST", f"/v1/locks/job?keep_place=true{query}", body=body)
     assert (reply.status, reply.json["code"]) == (400, "bad_request")

@@ -1,4 +1,4 @@
-"""Timeouts of requests that wait for the users, or for the hash of a password."""
+"""Tests for timeouts of requests that wait for accounts to catch up, or for password hashing."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from tests.support.virtual_time import MemoryLoop
 
 
 @pytest.mark.parametrize("root_token", [None, ROOT_TOKEN])
-def test_a_node_that_has_started_alone_answers_in_time(
+def test_just_started_node_without_quorum_returns_503_within_request_timeout(
     loop: MemoryLoop, root_token: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise its client gives up before it learns the reason."""
+    """Otherwise the client times out before it learns the reason."""
     node = RestNode(loop, root_token=root_token)
     reader = create_accounts(node).headers["reader"]
     accounts = node.service.database.accounts
@@ -38,7 +38,7 @@ def test_a_node_that_has_started_alone_answers_in_time(
     assert (reply.status, "This node has just started" in reply.json["detail"]) == (503, True)
 
 
-def test_slow_hashing_is_not_blamed_on_the_cluster(loop: MemoryLoop, node: RestNode) -> None:
+def test_password_hashing_timeout_gets_504_naming_hashing_as_cause(loop: MemoryLoop, node: RestNode) -> None:
     loop.executor_call_s = 0.05
     with Connection(node) as client:
         headers = [("Content-Type", "application/json")]

@@ -1,4 +1,4 @@
-"""Credentials: how they are checked, remembered and withdrawn."""
+"""Tests for verifying, caching and revoking credentials: tokens, passwords and client certificates."""
 
 from __future__ import annotations
 
@@ -52,17 +52,21 @@ def get(client: Connection, headers: Headers) -> int:
     return client.request("GET", "/v1/kv/k", headers).status
 
 
-def test_a_deleted_token_ends_at_once(secured: RestNode, client: Connection, accounts: Accounts) -> None:
+def test_deleted_token_is_rejected_immediately(
+    secured: RestNode, client: Connection, accounts: Accounts
+) -> None:
     reader = accounts.headers["reader"]
     for _ in range(3):
         assert get(client, reader) == 200
-    (token,) = (each for each in stored(secured).iter_tokens() if each.user == "reader")
+    (token,) = (token for token in stored(secured).iter_tokens() if token.user == "reader")
     secured.run(stored(secured).delete_token(token.id, deadline=inf))
     for _ in range(2):
         assert get(client, reader) == 401
 
 
-def test_a_role_is_changed_at_once(secured: RestNode, client: Connection, accounts: Accounts) -> None:
+def test_role_change_takes_effect_immediately(
+    secured: RestNode, client: Connection, accounts: Accounts
+) -> None:
     reader = accounts.headers["reader"]
     for _ in range(3):
         assert get(client, reader) == 200
@@ -73,7 +77,7 @@ def test_a_role_is_changed_at_once(secured: RestNode, client: Connection, accoun
     assert get(client, reader) == 200
 
 
-def test_a_new_role_is_not_given_to_users_of_a_deleted_one(
+def test_recreated_role_is_not_granted_to_users_of_deleted_role(
     secured: RestNode, client: Connection, accounts: Accounts
 ) -> None:
     permissions = [Permission(frozenset({Action.READ}))]
@@ -86,8 +90,9 @@ def test_a_new_role_is_not_given_to_users_of_a_deleted_one(
     assert get(client, accounts.headers["reader"]) == 200
 
 
-def test_a_watch_ends_with_the_permission(secured: RestNode, accounts: Accounts) -> None:
-    """... and shows nothing that happens afterwards."""
+def test_deleting_user_closes_their_watch_without_leaking_later_events(
+    secured: RestNode, accounts: Accounts
+) -> None:
     stream = Stream(secured, "?key=k", accounts.headers["watcher"])
     assert stream.status == 200
     assert stream.event()["event"] == "progress"
@@ -104,17 +109,18 @@ def test_a_watch_ends_with_the_permission(secured: RestNode, accounts: Accounts)
     stream.close()
 
 
-def test_a_wait_for_a_lock_ends_with_the_permission(
+def test_lock_waiter_gets_403_and_is_dequeued_when_permission_is_revoked(
     secured: RestNode, client: Connection, accounts: Accounts
 ) -> None:
     writer = accounts.headers["writer"]
     body = b'{"ttl": "10s", "value": "me"}'
     queue = LockId(LOCK, b"k")
     assert client.request("POST", "/v1/locks/k", accounts.headers["everywhere"], body).status == 200
-    refused = client.request("POST", "/v1/locks/k", writer, body)
-    assert (refused.status, refused.json["holder"]) == (409, None), "only readers may see it"
-    assert "me" not in refused.json["detail"]
-    retried = [*writer, ("Idempotency-Key", "x")]  # its place would stay if the node stopped
+    rejected = client.request("POST", "/v1/locks/k", writer, body)
+    assert (rejected.status, rejected.json["holder"]) == (409, None), "only readers may see it"
+    assert "me" not in rejected.json["detail"]
+    # This waiter would stay queued if the node stopped.
+    retried = [*writer, ("Idempotency-Key", "x")]
     client.send(request_bytes("POST", "/v1/locks/k?wait=60s", retried, body))
     secured.wait(lambda: len(list(LockQueue(secured.store, queue))) == 2)
     secured.run(stored(secured).put_role("writer", [], deadline=inf))
@@ -122,17 +128,17 @@ def test_a_wait_for_a_lock_ends_with_the_permission(
     secured.wait(lambda: len(list(LockQueue(secured.store, queue))) == 1)
 
 
-def test_passwords(
+def test_password_check_is_cached_and_wrong_or_replaced_password_gets_401(
     client: Connection, secured: RestNode, accounts: Accounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checks: list[str] = []
-    matches = passwords.verify_password
+    verify_password = passwords.verify_password
 
-    def counted(password: str, hashed: str) -> bool:
+    def counting_verify(password: str, hashed: str) -> bool:
         checks.append(password)
-        return matches(password, hashed)
+        return verify_password(password, hashed)
 
-    monkeypatch.setattr(passwords, "verify_password", counted)
+    monkeypatch.setattr(passwords, "verify_password", counting_verify)
     monkeypatch.setattr(passwords, "_DUMMY_HASH", HASHED)
     for _ in range(3):
         assert get(client, basic("reader", PASSWORD)) == 200
@@ -153,18 +159,20 @@ def test_passwords(
     assert get(client, basic("reader", "new one")) == 401
 
 
-def test_a_token_is_a_password_of_its_user(secured: RestNode, client: Connection, accounts: Accounts) -> None:
+def test_token_is_accepted_as_password_only_for_its_own_user(
+    secured: RestNode, client: Connection, accounts: Accounts
+) -> None:
     token = accounts.headers["everywhere"][0][1].removeprefix("Bearer ")
-    own = basic("everywhere", token)
-    assert [get(client, own), get(client, basic("root", ROOT_TOKEN))] == [200, 200]
-    assert client.request("PUT", "/v1/kv/new", own, b"v").status == 201
-    assert client.request("GET", "/v1/users", own).status == 403
+    owner_headers = basic("everywhere", token)
+    assert [get(client, owner_headers), get(client, basic("root", ROOT_TOKEN))] == [200, 200]
+    assert client.request("PUT", "/v1/kv/new", owner_headers, b"v").status == 201
+    assert client.request("GET", "/v1/users", owner_headers).status == 403
     assert [get(client, basic("admin", token)), get(client, basic("admin", ROOT_TOKEN))] == [401, 401]
     secured.run(stored(secured).delete_token(token.partition("~")[2].rpartition("~")[0], deadline=inf))
-    assert get(client, own) == 401
+    assert get(client, owner_headers) == 401
 
 
-def test_the_root_token_as_a_password_needs_no_quorum(
+def test_root_token_as_password_authenticates_without_quorum(
     secured: RestNode, client: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def catch_up(deadline: float) -> None:
@@ -175,10 +183,10 @@ def test_the_root_token_as_a_password_needs_no_quorum(
     assert client.request("GET", "/v1/kv/k?consistency=stale", basic("root", ROOT_TOKEN)).status == 200
 
 
-def test_failed_logins_are_throttled(
+def test_failed_logins_are_throttled_without_affecting_other_users_or_sessions(
     client: Connection, accounts: Accounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """... for this user and address only. Who is logged in stays so."""
+    """Throttling applies per user and address."""
     assert get(client, basic("reader", PASSWORD)) == 200
     monkeypatch.setattr(passwords, "verify_password", lambda password, hashed: password == PASSWORD)
     statuses = [get(client, basic("reader", f"guess {number}")) for number in range(12)]
@@ -191,8 +199,10 @@ def test_failed_logins_are_throttled(
     assert get(client, accounts.headers["reader"]) == 200
 
 
-def test_an_open_cluster_ignores_credentials(client: Connection, secured: RestNode, loop: MemoryLoop) -> None:
-    """Tokens can be created and sent before authentication is required: then it begins without a failure."""
+def test_credentials_are_ignored_until_authentication_is_required(
+    client: Connection, secured: RestNode, loop: MemoryLoop
+) -> None:
+    """Clients can send tokens in advance, so enabling authentication causes no failed requests."""
     node = RestNode(loop)
     accounts = create_accounts(node)
     node.store.put(b"k", b"v", None)
@@ -210,8 +220,10 @@ def test_an_open_cluster_ignores_credentials(client: Connection, secured: RestNo
     node.close()
 
 
-def test_a_node_that_has_just_started_asks_first(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may not know yet that credentials are required."""
+def test_just_started_node_catches_up_before_admitting_anonymous_request(
+    loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node may not know yet that credentials are required."""
     node = RestNode(loop)
     node.service.staleness = None
     node.store.put(b"k", b"v", None)
@@ -228,7 +240,7 @@ def test_a_node_that_has_just_started_asks_first(loop: MemoryLoop, monkeypatch: 
 
 
 @pytest.mark.parametrize(("method", "staleness"), [("GET", None), ("PUT", None), ("PUT", 60_000.0)])
-def test_a_node_that_was_away_learns_of_tokens_first(
+def test_restarted_or_stale_node_catches_up_before_checking_user_token(
     *,
     secured: RestNode,
     client: Connection,
@@ -237,21 +249,21 @@ def test_a_node_that_was_away_learns_of_tokens_first(
     staleness: float | None,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """... that were deleted or created meanwhile."""
-    path = "/v1/status" if method == "GET" else "/v1/kv/k"  # which waits for no quorum itself
+    """Tokens may have been deleted or created in the meantime."""
+    # The status route itself needs no quorum.
+    path = "/v1/status" if method == "GET" else "/v1/kv/k"
     user = accounts.headers["everywhere"]
     created = list[str]()
 
     def status(headers: Headers = ()) -> int:
         return client.request(method, path, headers, None if method == "GET" else b"v").status
 
-    for _ in range(2):  # the second time, the login is remembered
+    for _ in range(2):  # The second request uses the cached login.
         assert status(user) == 200
     barrier = secured.service.read_barrier
     secured.service.staleness = staleness
-    monkeypatch.setattr(
-        stored(secured), "_is_initial_catch_up_done", staleness is not None
-    )  # it was restarted, or cut off
+    # The node was restarted or partitioned.
+    monkeypatch.setattr(stored(secured), "_is_initial_catch_up_done", staleness is not None)
 
     async def catch_up(deadline: float, *, by_lease: bool = False) -> None:
         monkeypatch.setattr(secured.service, "read_barrier", barrier)
@@ -275,16 +287,18 @@ CERTIFICATE: dict[str, Any] = {
 }
 
 
-def test_a_client_certificate_names_the_user(
+def test_client_certificate_identifies_user_unless_authorization_header_is_sent(
     client: Connection, secured: RestNode, accounts: Accounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert get(client, []) == 401
     (connection,) = secured.connections
     transport = connection.transport
     extra: dict[str, Any] = {"peercert": CERTIFICATE}
-    own = transport.get_extra_info
+    get_extra_info = transport.get_extra_info
     monkeypatch.setattr(
-        type(transport), "get_extra_info", lambda _, name, default=None: extra.get(name) or own(name, default)
+        type(transport),
+        "get_extra_info",
+        lambda _, name, default=None: extra.get(name) or get_extra_info(name, default),
     )
     for _ in range(3):
         assert get(client, []) == 200
@@ -298,7 +312,7 @@ def test_a_client_certificate_names_the_user(
     assert get(client, [("Raftkv-Certified", "writer")]) == 401, "only with a forwarded request"
 
 
-def test_only_the_subject_of_a_certificate_counts() -> None:
+def test_common_name_is_read_from_certificate_subject_not_issuer() -> None:
     assert get_common_name(CERTIFICATE) == "reader"
     assert not get_common_name({"issuer": CERTIFICATE["issuer"]})
     assert not get_common_name({})
@@ -321,7 +335,7 @@ CREDENTIALS = (
 @given(method=METHODS, path=PATHS, query=QUERIES, headers=HEADERS, credentials=CREDENTIALS, body=BODIES)
 @example(method="GET", path="/v1/kv/k", query="", headers=[], credentials="Bearer \xff", body=None)
 @examples(100)
-def test_nothing_gets_in_by_chance(
+def test_random_credentials_never_grant_access_or_cause_5xx(
     guarded: RestNode,
     *,
     method: str,
@@ -331,11 +345,11 @@ def test_nothing_gets_in_by_chance(
     credentials: str,
     body: bytes | None,
 ) -> None:
-    """What is parsed before credentials are checked never fails, nor lets anything through."""
+    """This covers all parsing that happens before credentials are checked."""
     before = guarded.store.revision
     with Connection(guarded) as client:
-        given = [*headers, ("Authorization", credentials.encode("latin-1", "replace"))]
-        reply = client.request(method, f"{path}?{query}" if query else path, given, body)
+        all_headers = [*headers, ("Authorization", credentials.encode("latin-1", "replace"))]
+        reply = client.request(method, f"{path}?{query}" if query else path, all_headers, body)
         if reply.status == 100:
             reply = client.reply(method)
         check(reply)
@@ -346,42 +360,44 @@ def test_nothing_gets_in_by_chance(
 
 @pytest.fixture
 def guarded(secured: RestNode, monkeypatch: pytest.MonkeyPatch) -> RestNode:
-    """A node that rejects each password at once, however many are tried."""
+    """A node that rejects every password immediately, however many are tried."""
     monkeypatch.setattr(passwords, "verify_password", lambda password, hashed: False)
     monkeypatch.setattr(passwords, "_MAX_FAILURES_PER_SOURCE", 1_000_000)
     return secured
 
 
-def test_credentials_can_become_optional_again(loop: MemoryLoop) -> None:
-    """... and required, if that locks nobody out."""
+def test_authentication_can_be_toggled_but_enabling_requires_existing_user(loop: MemoryLoop) -> None:
+    """Requiring credentials without a user would lock everyone out."""
     node = RestNode(loop)
     with Connection(node) as client:
         reply = client.request("PUT", "/v1/credentials", body=b'{"required": true}')
         assert (reply.status, "first create a user" in reply.json["detail"]) == (400, True)
         admin = create_accounts(node).headers["admin"]
-        for required, without in ((b"true", 401), (b"false", 404), (b"true", 401)):
+        for required, anonymous_status in ((b"true", 401), (b"false", 404), (b"true", 401)):
             body = b'{"required": %b}' % required
             assert (
                 client.request("PUT", "/v1/credentials", admin, body).body == body.replace(b" ", b"") + b"\n"
             )
             for _ in range(3):
-                assert get(client, []) == without
+                assert get(client, []) == anonymous_status
                 assert get(client, admin) == 404
     node.close()
 
 
-async def test_one_address_can_not_try_many_users(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_address_is_throttled_after_100_failed_logins_across_users(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(passwords, "verify_password", lambda password, hashed: False)
-    checks = passwords.PasswordVerifier()
+    verifier = passwords.PasswordVerifier()
     for number in range(100):
-        assert not await checks.verify(("1.2.3.4", str(number)), "", "")
+        assert not await verifier.verify(("1.2.3.4", str(number)), "", "")
     with pytest.raises(TooManyLogins):
-        await checks.verify(("1.2.3.4", "another"), "", "")
-    assert not await checks.verify(("1.2.3.5", "another"), "", "")
+        await verifier.verify(("1.2.3.4", "another"), "", "")
+    assert not await verifier.verify(("1.2.3.5", "another"), "", "")
 
 
 @pytest.mark.usefixtures("accounts")
-def test_only_expiring_tokens_need_the_agreed_time(
+def test_only_expiring_tokens_require_agreed_wall_clock_time(
     secured: RestNode, client: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def create_token(ttl_s: float | None) -> str:

@@ -1,4 +1,4 @@
-"""``/v1/cluster/members``: the calls to the service, and requests that are rejected before."""
+"""Tests for membership changes through ``/v1/cluster/members``, and for the quorum in ``/v1/cluster``."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ GOOD: list[tuple[str, str, bytes, MembershipChange, bool]] = [
 
 
 @pytest.mark.parametrize("case", GOOD)
-def test_a_change(
+def test_valid_request_passes_membership_change_to_service(
     node: RestNode, client: Connection, case: tuple[str, str, bytes, MembershipChange, bool]
 ) -> None:
     method, path, body, change, force = case
@@ -49,14 +49,14 @@ def test_a_change(
     assert node.service.changes == [(change, force)]
 
 
-def test_the_list(client: Connection) -> None:
+def test_get_returns_member_list(client: Connection) -> None:
     reply = client.request("GET", PATH)
     assert (reply.status, reply.json) == (200, {"members": [{"id": "n1"}]})
     assert client.request("GET", f"{PATH}?timeout=1s").status == 200
     assert client.request("HEAD", PATH).status == 200
 
 
-def test_the_timeout(node: RestNode, client: Connection) -> None:
+def test_service_gets_95_percent_of_request_timeout(node: RestNode, client: Connection) -> None:
     assert client.request("DELETE", f"{PATH}/n4?timeout=1s").status == 200
     assert client.request("DELETE", f"{PATH}/n4").status == 200
     assert node.service.timeouts_ms == [950, 4750]
@@ -83,7 +83,7 @@ BODIES = [
 
 
 @pytest.mark.parametrize("body", BODIES)
-def test_another_body_is_refused(node: RestNode, client: Connection, body: bytes) -> None:
+def test_add_member_with_invalid_body_is_rejected(node: RestNode, client: Connection, body: bytes) -> None:
     reply = client.request("POST", PATH, body=body)
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (400, "bad_request", "not_applied")
     assert node.service.changes == []
@@ -105,7 +105,9 @@ def test_another_body_is_refused(node: RestNode, client: Connection, body: bytes
         ("DELETE", PATH, 405),
     ],
 )
-def test_what_is_not_there(node: RestNode, client: Connection, method: str, path: str, status: int) -> None:
+def test_invalid_path_query_or_method_is_rejected_without_membership_change(
+    node: RestNode, client: Connection, method: str, path: str, status: int
+) -> None:
     reply = client.request(method, path, body=b'{"address": "d:4"}')
     assert reply.status == status
     assert node.service.changes == []
@@ -120,7 +122,7 @@ def test_what_is_not_there(node: RestNode, client: Connection, method: str, path
     ],
     ids=str,
 )
-def test_what_the_service_raises(
+def test_service_error_maps_to_http_status_code_and_outcome(
     node: RestNode, client: Connection, error: RaftkvError, status: int, code: str
 ) -> None:
     node.service.change_error = error
@@ -156,10 +158,10 @@ CLUSTER: dict[str, Any] = {
     ],
     ids=["one", "a learner that is down", "joint, half of it down", "joint, the old half", "waiting"],
 )
-def test_the_cluster_s_majorities(
+def test_reported_quorum_ignores_learners_and_needs_both_joint_majorities(
     node: RestNode, client: Connection, lists: dict[str, Any], has_quorum: bool, names: list[str]
 ) -> None:
-    """Both halves of a joint membership need one; learners don't count; who isn't added is not a member."""
+    """A node that is still waiting to be added is not listed as a member."""
     node.service.status_report = {**CLUSTER, **lists}
     reply = client.request("GET", "/v1/cluster").json
     assert (reply["quorum"], reply["has_quorum"], reply["failures_tolerated"]) == (1, has_quorum, 0)

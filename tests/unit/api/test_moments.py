@@ -1,4 +1,7 @@
-"""A rollback is right or refused: after clocks were set back, and after a cluster has joined."""
+"""Tests for point-in-time reads and rollbacks after clocks are set back, or a group joins or leaves.
+
+Each request must either use the correct state or be rejected.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +28,14 @@ def store(request: pytest.FixtureRequest, loop: MemoryLoop, tmp_path: Path) -> I
 
 @pytest.fixture
 def apart(loop: MemoryLoop, tmp_path: Path) -> Iterator[Store]:
-    """Two clusters. Requests go to the home cluster."""
+    """Two clusters that have not been joined. Requests go to the home cluster."""
     with closing(Store(loop, tmp_path, is_sharded=True, is_joined=False)) as store:
         del store.nodes[1]
         yield store
 
 
 def wait(store: Store, seconds: int) -> None:
-    """The clocks and the cluster time advance together, and each group applies a batch."""
+    """Advance the wall clocks and the cluster time together, and apply a batch in each group."""
     store.now_ms += seconds * 1000
     for node in store.nodes:
         node.service.time_ms += seconds * 1000
@@ -50,7 +53,7 @@ def add(store: Store) -> None:
 
 
 @pytest.mark.parametrize("seconds", [3, 20])
-def test_an_age_goes_no_further_after_clocks_were_set_back(store: Store, seconds: int) -> None:
+def test_rollback_by_age_does_not_overshoot_after_clock_is_set_back(store: Store, seconds: int) -> None:
     store.move("g2")
     store.set("k", "1")
     wait(store, 60)
@@ -63,7 +66,7 @@ def test_an_age_goes_no_further_after_clocks_were_set_back(store: Store, seconds
     assert store.values() == {"k": "2"}
 
 
-def test_a_time_that_may_be_of_either_clock_is_refused_where_that_matters(store: Store) -> None:
+def test_time_made_ambiguous_by_clock_jump_is_rejected_only_for_affected_keys(store: Store) -> None:
     store.move("g2")
     store.set("quiet", "1")
     wait(store, 60)
@@ -76,19 +79,19 @@ def test_a_time_that_may_be_of_either_clock_is_refused_where_that_matters(store:
         wait(store, 20)
     third = store.set("k", "3")
     store.set("quiet", "2")
-    refused = store.ask("POST /v1/rollback", prefix="", to=first)
-    assert (refused.status, "set back" in refused.json["detail"]) == (410, True)
+    rejected = store.ask("POST /v1/rollback", prefix="", to=first)
+    assert (rejected.status, "set back" in rejected.json["detail"]) == (410, True)
     assert store.values(prefix="quiet", at=first) == {"quiet": "1"}
     assert store.values(at=pinned) == {"k": "1", "quiet": "1"}
     assert store.values(at=third) == {"k": "3", "quiet": "1"}
-    assert [each["time"] for each in store.all("versions", "GET /v1/history", key="k")] == [
+    assert [version["time"] for version in store.all("versions", "GET /v1/history", key="k")] == [
         third,
         second,
         first,
     ]
 
 
-def test_a_cluster_that_joins_brings_no_past(apart: Store) -> None:
+def test_earlier_history_of_joining_cluster_is_not_visible(apart: Store) -> None:
     assert apart.groups is not None
     before = apart.set("k", "live")
     with Connection(apart.groups.other) as trial:
@@ -110,7 +113,7 @@ def test_a_cluster_that_joins_brings_no_past(apart: Store) -> None:
 
 
 @pytest.mark.parametrize("knows_it", [True, False])
-def test_a_group_that_returns_brings_no_past(apart: Store, knows_it: bool) -> None:
+def test_rejoining_group_does_not_bring_back_purged_history(apart: Store, knows_it: bool) -> None:
     groups = apart.groups
     assert groups is not None
     add(apart)
@@ -139,7 +142,7 @@ def test_a_group_that_returns_brings_no_past(apart: Store, knows_it: bool) -> No
 
 
 @pytest.mark.parametrize("is_set_back_before", [True, False])
-def test_the_removal_of_a_group_keeps_its_place_when_clocks_are_set_back(
+def test_rollback_cannot_cross_group_removal_even_if_clock_is_set_back(
     apart: Store, is_set_back_before: bool
 ) -> None:
     assert apart.groups is not None

@@ -1,4 +1,4 @@
-"""Reads of old revisions, compaction, folders, counts, and range deletion."""
+"""Tests for reads at old revisions, compaction, listing with a delimiter, counts, and range deletion."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def keys_of(page: Reply) -> list[str]:
     return [item["key"] for item in page.json["items"]]
 
 
-def test_a_key_as_it_was(client: Connection) -> None:
+def test_get_returns_value_at_past_revision_and_rejects_future_revision(client: Connection) -> None:
     put(client, "k", value=b"1")
     put(client, "k", value=b"2")
     client.request("DELETE", "/v1/kv/k")
@@ -45,7 +45,7 @@ def test_a_key_as_it_was(client: Connection) -> None:
     assert (future.status, future.json["code"], future.json["revision"]) == (400, "future_revision", 3)
 
 
-def test_what_is_compacted_is_gone_and_says_what_is_left(client: Connection) -> None:
+def test_read_at_compacted_revision_returns_410_with_oldest_revision(client: Connection) -> None:
     for value in (b"1", b"2", b"3"):
         put(client, "k", value=value)
     done = compact(client, 2)
@@ -61,7 +61,7 @@ def test_what_is_compacted_is_gone_and_says_what_is_left(client: Connection) -> 
         assert compact(client, revision).status == 400
 
 
-def test_a_page_run_is_of_one_revision(client: Connection) -> None:
+def test_cursor_pins_listing_to_revision_of_first_page(client: Connection) -> None:
     put(client, "a", "c", "e")
     for query, expected in (("", ["a", "c", "e"]), ("&reverse=true", ["e", "c", "a"])):
         first = client.request("GET", f"/v1/kv?limit=1{query}")
@@ -80,7 +80,7 @@ def test_a_page_run_is_of_one_revision(client: Connection) -> None:
         put(client, "c")
 
 
-def test_a_page_run_that_took_too_long_is_told_so(client: Connection) -> None:
+def test_cursor_at_compacted_revision_returns_410(client: Connection) -> None:
     put(client, "a", "b")
     cursor = client.request("GET", "/v1/kv?limit=1").json["cursor"]
     put(client, "c")
@@ -89,7 +89,7 @@ def test_a_page_run_that_took_too_long_is_told_so(client: Connection) -> None:
     assert (reply.status, reply.json["code"]) == (410, "compacted")
 
 
-def test_folders(client: Connection) -> None:
+def test_delimiter_groups_nested_keys_into_prefixes(client: Connection) -> None:
     put(client, "a", "b/1", "b/2/x", "c", "d/1", "%FF/1")
     page = client.request("GET", "/v1/kv?delimiter=/")
     assert keys_of(page) == ["a", "c"]
@@ -102,7 +102,7 @@ def test_folders(client: Connection) -> None:
 
 
 @pytest.mark.parametrize("reverse", ["false", "true"])
-def test_folders_page_by_page(client: Connection, reverse: str) -> None:
+def test_paging_with_delimiter_returns_each_key_and_prefix_once(client: Connection, reverse: str) -> None:
     put(client, "a", "b/1", "b/2", "c", "d/1", "d/2", "e")
     seen: list[str] = []
     cursor = ""
@@ -113,11 +113,11 @@ def test_folders_page_by_page(client: Connection, reverse: str) -> None:
         if page.json["cursor"] is None:
             break
         cursor = f"&cursor={page.json['cursor']}"
-        put(client, "b/3", "c/1")  # not at the run's revision
+        put(client, "b/3", "c/1")  # newer than the cursor's revision
     assert seen == (["e", "d/", "c", "b/", "a"] if reverse == "true" else ["a", "b/", "c", "d/", "e"])
 
 
-def test_a_count_needs_no_items(client: Connection) -> None:
+def test_count_with_limit_zero_returns_count_without_items(client: Connection) -> None:
     put(client, "a", "b", "c")
     page = client.request("GET", "/v1/kv?start=b&count=true&limit=0").json
     assert page == {"items": [], "cursor": None, "revision": 3, "count": 2}
@@ -137,7 +137,9 @@ def test_a_count_needs_no_items(client: Connection) -> None:
         ("start=c&end=a", ["a", "b1", "b2", "c"]),
     ],
 )
-def test_a_range_is_deleted_at_one_revision(client: Connection, query: str, left: list[str]) -> None:
+def test_range_deletion_removes_matching_keys_in_single_revision(
+    client: Connection, query: str, left: list[str]
+) -> None:
     put(client, "a", "b1", "b2", "c")
     reply = client.request("DELETE", f"/v1/kv?{query}")
     deleted = 4 - len(left)
@@ -147,13 +149,15 @@ def test_a_range_is_deleted_at_one_revision(client: Connection, query: str, left
 
 
 @pytest.mark.parametrize("query", ["", "?timeout=5s", "?prefix=a&start=b", "?prefix=a&limit=0"])
-def test_a_range_deletion_must_say_what(node: RestNode, client: Connection, query: str) -> None:
+def test_range_deletion_with_missing_range_or_invalid_query_is_rejected(
+    node: RestNode, client: Connection, query: str
+) -> None:
     reply = client.request("DELETE", f"/v1/kv{query}")
     assert (reply.status, reply.json["code"]) == (400, "bad_request")
     assert node.service.commands == []
 
 
-def test_the_stores_own_keys_are_nobody_elses(node: RestNode, client: Connection) -> None:
+def test_clients_cannot_read_list_or_delete_reserved_keys(node: RestNode, client: Connection) -> None:
     node.store.put(b"\0lock/x", b"mine", None)
     put(client, "a")
     for method, status in (("GET", 404), ("PUT", 201), ("DELETE", 200)):

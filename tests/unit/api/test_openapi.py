@@ -1,4 +1,4 @@
-"""The OpenAPI document describes all routes, and what they accept."""
+"""Tests that the OpenAPI document is valid and matches the routes, their parameters and their errors."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from tests.support.api.node import LIMITS
 
 PATHS: dict[str, dict[str, Any]] = DOCUMENT["paths"]
 OPERATIONS = [(method.upper(), path) for path, methods in PATHS.items() for method in methods]
-UNROUTED = {"method_not_allowed"}  # what is answered where there is no operation
+UNROUTED = {"method_not_allowed"}  # error codes that belong to no operation
 TAKES = re.compile(r"unknown query parameter 'nonsense'; this request takes (.*)")
 
 
 def filled(path: str) -> str:
-    """A path that the template stands for."""
+    """Fill a path template with example values."""
     return path.format(
         check="linearizable_read",
         key="k",
@@ -40,8 +40,7 @@ def filled(path: str) -> str:
     )
 
 
-def test_a_declared_parameter_is_parsed_and_described() -> None:
-    """The same declaration does both."""
+def test_parameter_declaration_drives_both_parsing_and_documentation() -> None:
     routes = RouteTable("keys")
     depth = integer_param("depth", 1, 9, 3, "How deep")
 
@@ -62,7 +61,7 @@ def test_a_declared_parameter_is_parsed_and_described() -> None:
         depth.parse(b"10", LIMITS)
 
 
-def test_bytes_that_may_be_null_are_described_as_they_are_sent() -> None:
+def test_optional_bytes_field_is_documented_as_nullable_string_and_base64() -> None:
     class Previous(ApiDocument):
         value: bytes | None
 
@@ -74,7 +73,7 @@ def test_bytes_that_may_be_null_are_described_as_they_are_sent() -> None:
     }
 
 
-def test_two_parameters_must_not_have_the_same_name_in_the_document() -> None:
+def test_different_parameters_with_same_name_raise_value_error() -> None:
     routes = RouteTable("keys")
     for name, low in (("a", 1), ("b", 2)):
         depth = integer_param("depth", low, 9, 3, "How deep")
@@ -84,35 +83,37 @@ def test_two_parameters_must_not_have_the_same_name_in_the_document() -> None:
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_no_other_method_is_answered(client: Connection, path: str) -> None:
+def test_allow_header_of_405_lists_exactly_the_documented_methods(client: Connection, path: str) -> None:
     reply = client.request("PATCH", filled(path))
     assert reply.status == 405
     assert set(reply.headers["allow"].split(", ")) == {method.upper() for method in PATHS[path]}
 
 
 @pytest.mark.parametrize(("method", "path"), OPERATIONS)
-def test_the_query_parameters_are_those_that_are_taken(client: Connection, method: str, path: str) -> None:
-    if path.startswith(("/livez", "/ui")):  # probes and links have habits of their own
+def test_documented_query_parameters_match_accepted_parameters(
+    client: Connection, method: str, path: str
+) -> None:
+    if path.startswith(("/livez", "/ui")):  # these routes ignore unknown parameters
         assert client.request(method, f"{filled(path)}?nonsense=1").status == 200
         return
     reply = client.request(method, f"{filled(path)}?nonsense=1")
     assert reply.status == 400
-    if method == "HEAD":  # as its GET, which says more
+    if method == "HEAD":  # no body to check; the GET case covers the parameters
         return
     match = TAKES.fullmatch(reply.json["detail"])
     assert match is not None, reply.json
-    taken = set() if match[1] == "none" else set(match[1].split(", "))
-    described = {each["name"] for each in parameters(method, path) if each["in"] == "query"}
-    assert taken == described
+    accepted = set() if match[1] == "none" else set(match[1].split(", "))
+    described = {parameter["name"] for parameter in parameters(method, path) if parameter["in"] == "query"}
+    assert accepted == described
 
 
-def test_what_varies_in_a_path_is_described() -> None:
+def test_every_path_placeholder_is_documented_as_parameter() -> None:
     for method, path in OPERATIONS:
-        names = [each["name"] for each in parameters(method, path) if each["in"] == "path"]
+        names = [parameter["name"] for parameter in parameters(method, path) if parameter["in"] == "path"]
         assert names == re.findall(r"{(\w+)}", path)
 
 
-def test_it_is_an_openapi_document() -> None:
+def test_document_passes_openapi_schema_validation() -> None:
     SCHEMA.validate()
     broken = deepcopy(DOCUMENT)
     broken["paths"]["/livez"]["get"]["responses"]["200"].pop("description")
@@ -120,26 +121,26 @@ def test_it_is_an_openapi_document() -> None:
         schemathesis.openapi.from_dict(broken).validate()
 
 
-def test_every_code_is_answered_somewhere() -> None:
+def test_error_codes_are_documented_with_their_http_status() -> None:
     known = {code: status for status, code in STATUS.values()}
     assert set(DOCUMENT["components"]["schemas"]["ProblemDetails"]["properties"]["code"]["enum"]) == set(
         known
     )
-    answered: dict[str, int] = {}
+    documented: dict[str, int] = {}
     for response in DOCUMENT["components"]["responses"].values():
-        only = response["content"]["application/problem+json"]["schema"]["allOf"][1]["properties"]
-        status = only["status"]["minimum"]
+        properties = response["content"]["application/problem+json"]["schema"]["allOf"][1]["properties"]
+        status = properties["status"]["minimum"]
         # With a `const`, openapi-python-client omits the response.
-        assert only["status"] == {"type": "integer", "minimum": status, "maximum": status}
-        answered |= dict.fromkeys(only["code"]["enum"], status)
-    assert answered == {code: status for code, status in known.items() if code not in UNROUTED}
+        assert properties["status"] == {"type": "integer", "minimum": status, "maximum": status}
+        documented |= dict.fromkeys(properties["code"]["enum"], status)
+    assert documented == {code: status for code, status in known.items() if code not in UNROUTED}
 
 
-def test_it_is_served(client: Connection) -> None:
+def test_document_is_served_at_openapi_json(client: Connection) -> None:
     reply = client.request("GET", "/openapi.json")
     assert (reply.status, reply.headers["content-type"]) == (200, "application/json")
     assert reply.json == DOCUMENT
-    assert client.request("GET", "/openapi.json").json == DOCUMENT  # it is made once
+    assert client.request("GET", "/openapi.json").json == DOCUMENT  # served from the cache
     head = client.request("HEAD", "/openapi.json")
     assert (head.status, head.headers["content-length"]) == (200, reply.headers["content-length"])
 
@@ -147,4 +148,4 @@ def test_it_is_served(client: Connection) -> None:
 def parameters(method: str, path: str) -> list[dict[str, Any]]:
     known = DOCUMENT["components"]["parameters"]
     listed = (PATHS[path].get(method.lower()) or PATHS[path][f"x-{method.lower()}"]).get("parameters", [])
-    return [known[each["$ref"].rsplit("/", 1)[1]] for each in listed]
+    return [known[reference["$ref"].rsplit("/", 1)[1]] for reference in listed]

@@ -1,4 +1,4 @@
-"""Which operations a batch may have."""
+"""Tests for parsing and validating the operations of a batch."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def parse(*documents: dict[str, Any], limits: ApiLimits = SMALL) -> list[BatchPa
     return list(OperationParser(limits).parse_batch(body.ops))
 
 
-def test_keys_and_values_may_be_as_long_as_their_limits() -> None:
+def test_keys_and_values_at_size_limit_are_accepted() -> None:
     assert len(parse(put("1234", "123456"), put("кл", "зна"), put("a", ""))) == 1
 
 
@@ -49,11 +49,11 @@ def test_keys_and_values_may_be_as_long_as_their_limits() -> None:
         {"put": ["key", "value"]},
     ],
 )
-def test_an_invalid_operation_is_refused(document: dict[str, Any]) -> None:
+def test_batch_with_malformed_or_oversized_operation_is_rejected(document: dict[str, Any]) -> None:
     with pytest.raises((BadRequest, TooLarge)):
         parse(put("a", "1"), document)
 
 
-def test_too_many_operations_are_refused() -> None:
+def test_batch_with_too_many_operations_is_rejected() -> None:
     with pytest.raises(TooLarge, match="can have 2 operations"):
         parse(*[put("a", "1")] * 3, limits=replace(SMALL, max_batch_operations=2))

@@ -1,4 +1,4 @@
-"""``OPTIONS /`` returns the readiness, for load balancers. For other paths, it lists the methods."""
+"""Tests for ``OPTIONS``: readiness for load balancers at ``/``, and the allowed methods elsewhere."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from tests.support.api.node import RestNode
 
 
 @pytest.mark.parametrize("target", ["/", "*"])
-def test_a_load_balancer_asks_whether_a_node_is_ready(
+def test_options_on_root_or_asterisk_reports_readiness(
     node: RestNode, client: Connection, target: str
 ) -> None:
-    """HAProxy's ``option httpchk`` asks so, by HTTP/1.0 and without a host."""
+    """HAProxy's ``option httpchk`` sends this request, with HTTP/1.0 and no Host header."""
     plain = f"OPTIONS {target} HTTP/1.0\r\n\r\n".encode()
     for error, status in ((None, 200), (NoQuorum("no leader"), 503)):
         node.service.barrier_error = error
@@ -36,10 +36,10 @@ def test_a_load_balancer_asks_whether_a_node_is_ready(
         ("/readyz", {"GET", "HEAD", "OPTIONS"}),
     ],
 )
-def test_the_methods_of_a_path(client: Connection, target: str, allow: set[str]) -> None:
+def test_options_lists_allowed_methods_of_path(client: Connection, target: str, allow: set[str]) -> None:
     reply = client.request("OPTIONS", target)
     assert (reply.status, reply.body, set(reply.headers["allow"].split(", "))) == (200, b"", allow)
 
 
-def test_a_path_that_is_none(client: Connection) -> None:
+def test_options_on_unknown_path_returns_404(client: Connection) -> None:
     assert client.request("OPTIONS", "/nowhere").status == 404

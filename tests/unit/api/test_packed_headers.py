@@ -1,4 +1,4 @@
-"""A client that asks for it gets raftkv's headers in one, and others keep theirs."""
+"""Tests for ``Prefer: raftkv-packed``, which combines raftkv's response headers into a single header."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ def own_headers(reply: Reply) -> dict[str, str]:
 @pytest.mark.parametrize(
     "target", ["/v1/kv/a?format=json", "/v1/kv/a?format=json&consistency=stale", "/v1/kv/absent", "/v1/kv"]
 )
-def test_a_read_says_the_same_in_one_header_and_is_not_stored(client: Connection, target: str) -> None:
+def test_packed_read_has_same_metadata_in_single_header_and_disables_caching(
+    client: Connection, target: str
+) -> None:
     client.request("PUT", "/v1/kv/a?ttl=1m", body=b"1")
     plain = client.request("GET", target)
     packed = client.request("GET", target, PACKED)
@@ -31,18 +33,18 @@ def test_a_read_says_the_same_in_one_header_and_is_not_stored(client: Connection
     assert {"raftkv-cluster", "raftkv-members", "raftkv-revision"} <= set(plain.headers)
 
 
-def test_a_write_needs_no_header_for_caches(client: Connection) -> None:
+def test_packed_write_response_has_revision_but_no_cache_headers(client: Connection) -> None:
     reply = client.request("PUT", "/v1/kv/a", PACKED, b"1")
     assert set(reply.headers) == STANDARD | {"raftkv-packed"}
     assert own_headers(reply)["raftkv-revision"] == str(reply.json["revision"])
 
 
-def test_a_value_keeps_its_protection(client: Connection) -> None:
+def test_packed_value_response_keeps_content_security_policy(client: Connection) -> None:
     client.request("PUT", "/v1/kv/a", [("Content-Type", "text/html")], b"<p>")
     assert client.request("GET", "/v1/kv/a", PACKED).headers["content-security-policy"] == "sandbox"
 
 
-def test_a_cache_that_checks_its_copy_gets_the_usual_headers(client: Connection) -> None:
+def test_not_modified_response_keeps_etag_and_is_not_packed(client: Connection) -> None:
     etag = client.request("PUT", "/v1/kv/a", body=b"1").headers["etag"]
     reply = client.request("GET", "/v1/kv/a", [*PACKED, ("If-None-Match", etag)])
     assert (reply.status, reply.headers["etag"], "raftkv-packed" in reply.headers) == (304, etag, False)
@@ -52,6 +54,8 @@ def test_a_cache_that_checks_its_copy_gets_the_usual_headers(client: Connection)
     ("lines", "is_packed"),
     [(["wait=5, Raftkv-Packed"], True), (["wait=5", "raftkv-packed"], True), (["return=minimal"], False)],
 )
-def test_other_preferences_are_ignored(client: Connection, lines: list[str], is_packed: bool) -> None:
+def test_packed_preference_is_recognized_among_other_prefer_values(
+    client: Connection, lines: list[str], is_packed: bool
+) -> None:
     reply = client.request("GET", "/v1/kv", [("Prefer", line) for line in lines])
     assert ("raftkv-packed" in reply.headers) == is_packed

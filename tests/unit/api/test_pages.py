@@ -1,4 +1,4 @@
-"""Paged lists contain each key of the range once, in order."""
+"""Tests for paginated key listings at ``GET /v1/kv``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def key_of(item: dict[str, Any]) -> bytes:
 
 
 def walk(client: Connection, query: str) -> list[dict[str, Any]]:
-    """All items of all pages."""
+    """Follow the cursors and return the items of all pages."""
     items: list[dict[str, Any]] = []
     cursor = ""
     while True:
@@ -55,7 +55,7 @@ def pages(module_loop: MemoryLoop) -> Iterator[RestNode]:
     keys_only=st.booleans(),
 )
 @examples(100)
-def test_a_walk_against_a_model(
+def test_pagination_returns_each_key_in_range_once_in_order(
     pages: RestNode,
     *,
     keys: list[bytes],
@@ -90,7 +90,7 @@ def test_a_walk_against_a_model(
     assert all(("value" in item or "value_base64" in item) is not keys_only for item in items)
 
 
-def test_a_page(client: Connection) -> None:
+def test_page_has_values_and_metadata_unless_keys_only(client: Connection) -> None:
     client.request("PUT", "/v1/kv/a", [("Content-Type", "text/plain")], b"1")
     client.request("PUT", "/v1/kv/b", body=b"\xff")
     reply = client.request("GET", "/v1/kv")
@@ -119,11 +119,11 @@ def test_a_page(client: Connection) -> None:
     assert keys["cursor"] is not None
 
 
-def test_an_empty_store_is_an_empty_page(client: Connection) -> None:
+def test_empty_store_returns_empty_page(client: Connection) -> None:
     assert client.request("GET", "/v1/kv").json == {"items": [], "cursor": None, "revision": 0}
 
 
-def test_a_hundred_items_unless_asked_otherwise(node: RestNode, client: Connection) -> None:
+def test_default_page_size_is_100_items(node: RestNode, client: Connection) -> None:
     for i in range(101):
         node.store.put(b"%03d" % i, b"", None)
     page = client.request("GET", "/v1/kv").json
@@ -132,7 +132,7 @@ def test_a_hundred_items_unless_asked_otherwise(node: RestNode, client: Connecti
     assert len(client.request("GET", "/v1/kv?limit=1000").json["items"]) == 101
 
 
-def test_all_pages_are_of_the_revision_of_the_first(node: RestNode, client: Connection) -> None:
+def test_later_page_ignores_writes_made_after_first_page(node: RestNode, client: Connection) -> None:
     for key in (b"b", b"d", b"f", b"h"):
         node.store.put(key, b"", None)
     first = client.request("GET", "/v1/kv?limit=2").json
@@ -144,7 +144,7 @@ def test_all_pages_are_of_the_revision_of_the_first(node: RestNode, client: Conn
 
 
 @pytest.mark.parametrize("reverse", ["false", "true"])
-def test_a_cursor_of_another_listing_leads_out_of_no_range(
+def test_cursor_from_another_listing_returns_no_keys_outside_prefix(
     node: RestNode, client: Connection, reverse: str
 ) -> None:
     for key in (b"a", b"b1", b"b2", b"c", b"d"):
@@ -155,9 +155,10 @@ def test_a_cursor_of_another_listing_leads_out_of_no_range(
         assert {item["key"] for item in items} <= {"b1", "b2"}
 
 
-def test_a_plus_is_a_space_in_a_query_as_curl_sends_it(node: RestNode, client: Connection) -> None:
+def test_plus_in_query_is_decoded_as_space(node: RestNode, client: Connection) -> None:
     for key in (b"a b", b"a+b"):
         node.store.put(key, b"", None)
+    # curl encodes a space as a plus.
     assert [item["key"] for item in walk(client, "prefix=a+")] == ["a b"]
     assert [item["key"] for item in walk(client, "prefix=a%2B")] == ["a+b"]
 
@@ -171,7 +172,7 @@ def test_a_plus_is_a_space_in_a_query_as_curl_sends_it(node: RestNode, client: C
         "limit=",
         "limit=ten",
         "limit=1e2",
-        "limit=%D9%A3",  # a digit, but not ASCII's
+        "limit=%D9%A3",  # a non-ASCII digit
         "limit=99999999999999999999999",
         "reverse=maybe",
         "keys_only=TRUE",
@@ -202,13 +203,13 @@ def test_a_plus_is_a_space_in_a_query_as_curl_sends_it(node: RestNode, client: C
         "format=json",
     ],
 )
-def test_a_query_that_says_nothing_clear_is_refused(client: Connection, query: str) -> None:
+def test_listing_with_invalid_query_is_rejected(client: Connection, query: str) -> None:
     reply = client.request("GET", f"/v1/kv?{query}")
     assert (reply.status, reply.json["code"]) == (400, "bad_request")
     assert client.request("GET", "/v1/kv").status == 200
 
 
-def test_a_cursor_belongs_to_its_direction(node: RestNode, client: Connection) -> None:
+def test_cursor_is_rejected_in_opposite_direction(node: RestNode, client: Connection) -> None:
     for key in (b"a", b"b", b"c"):
         node.store.put(key, b"", None)
     for query, other in (("reverse=false", "reverse=true"), ("reverse=true", "reverse=false")):
@@ -217,15 +218,15 @@ def test_a_cursor_belongs_to_its_direction(node: RestNode, client: Connection) -
         assert (reply.status, reply.json["code"]) == (400, "bad_request")
 
 
-def test_a_large_page_with_prefixes_and_binary_values(client: Connection) -> None:
+def test_large_page_returns_prefixes_and_binary_values_intact(client: Connection) -> None:
     values = [bytes([number * 127]) * 900 for number in range(3)] * 100
     for number, value in enumerate(values):
         assert client.request("PUT", f"/v1/kv/k{number:03}", body=value).status == 201
     assert client.request("PUT", "/v1/kv/a/b", body=b"").status == 201
     page = client.request("GET", "/v1/kv?delimiter=/&limit=1000").json
     assert page["prefixes"] == ["a/"]
-    found = [
+    returned_values = [
         item["value"].encode() if "value" in item else b64decode(item["value_base64"])
         for item in page["items"]
     ]
-    assert found == values
+    assert returned_values == values

@@ -1,4 +1,7 @@
-"""The number of permissions is limited: a user's first request merges them all."""
+"""Tests for the limits on permissions per role and per user.
+
+The limits exist because a user's first request merges all of their permissions.
+"""
 
 from __future__ import annotations
 
@@ -15,16 +18,16 @@ from tests.support.api.node import RestNode
 
 
 def _permissions(count: int) -> list[Permission]:
-    return [Permission(frozenset({Action.READ}), b"%d" % each, b"%d\0" % each) for each in range(count)]
+    return [Permission(frozenset({Action.READ}), b"%d" % number, b"%d\0" % number) for number in range(count)]
 
 
-def test_no_change_gives_a_user_too_many_permissions(node: RestNode) -> None:
+def test_role_or_user_change_exceeding_permission_limit_is_rejected(node: RestNode) -> None:
     accounts = node.service.database.accounts
 
     def put_role(name: str, count: int) -> None:
         node.run(accounts.put_role(name, _permissions(count), deadline=inf))
 
-    def give(*roles: str) -> None:
+    def assign_roles(*roles: str) -> None:
         node.run(accounts.put_user("ann", roles=roles, password_hash=None, deadline=inf))
 
     with pytest.raises(WorkBudgetExceeded, match="role large would have 1001 permissions"):
@@ -34,10 +37,10 @@ def test_no_change_gives_a_user_too_many_permissions(node: RestNode) -> None:
         put_role(name, MAX_ROLE_PERMISSIONS)
     put_role("one", 1)
     put_role("empty", 0)
-    give(*full, "empty")
+    assign_roles(*full, "empty")
     changes = accounts.change_count
     with pytest.raises(WorkBudgetExceeded, match="user ann would have 3001 permissions"):
-        give(*full, "one")
+        assign_roles(*full, "one")
     with pytest.raises(WorkBudgetExceeded, match="user ann would have 3001 permissions"):
         put_role("empty", 1)
     assert accounts.change_count == changes
@@ -46,7 +49,9 @@ def test_no_change_gives_a_user_too_many_permissions(node: RestNode) -> None:
     put_role("empty", 1)
 
 
-def test_roles_that_grow_at_the_same_time(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_role_updates_cannot_exceed_user_permission_limit(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     accounts = node.service.database.accounts
     execute = node.service.database.execute
     roles = [f"role{number}" for number in range(5)]
@@ -54,7 +59,7 @@ def test_roles_that_grow_at_the_same_time(node: RestNode, monkeypatch: pytest.Mo
         node.run(accounts.put_role(name, [], deadline=inf))
     node.run(accounts.put_user("ann", roles=roles, password_hash=None, deadline=inf))
 
-    async def later(*arguments: Any, **options: Any) -> Any:
+    async def yield_then_execute(*arguments: Any, **options: Any) -> Any:
         await asyncio.sleep(0)
         return await execute(*arguments, **options)
 
@@ -63,5 +68,5 @@ def test_roles_that_grow_at_the_same_time(node: RestNode, monkeypatch: pytest.Mo
         puts = [accounts.put_role(name, full, deadline=inf) for name in roles]
         return await asyncio.gather(*puts, return_exceptions=True)
 
-    monkeypatch.setattr(node.service.database, "execute", later)
-    assert sum(isinstance(each, WorkBudgetExceeded) for each in node.run(fill_all())) == 2
+    monkeypatch.setattr(node.service.database, "execute", yield_then_execute)
+    assert sum(isinstance(result, WorkBudgetExceeded) for result in node.run(fill_all())) == 2

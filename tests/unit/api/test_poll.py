@@ -1,4 +1,4 @@
-"""``GET /v1/kv/{key}?wait=`` returns when the key changes, or when the time is up."""
+"""Tests for long polling with ``GET /v1/kv/{key}?wait=``."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ def put(client: Connection, key: str, value: str = "v") -> int:
 
 
 def waiting(node: RestNode, path: str) -> Connection:
-    """A connection whose request waits for a change."""
+    """Start a long poll, and return its connection once the request is waiting."""
     connection = Connection(node)
     connection.send(request_bytes("GET", path))
     node.wait(lambda: len(node.service.hub) == 1)
     return connection
 
 
-def test_wait_for_a_change(node: RestNode, client: Connection) -> None:
+def test_long_poll_returns_new_value_when_key_changes(node: RestNode, client: Connection) -> None:
     revision = put(client, "a", "old")
     client.request("GET", "/v1/kv/none?wait=1ms")
     poll = waiting(node, f"/v1/kv/a?wait=10s&since={revision}")
@@ -33,7 +33,7 @@ def test_wait_for_a_change(node: RestNode, client: Connection) -> None:
     assert (reply.status, reply.body) == (200, b"new")
 
 
-def test_wait_for_the_end_of_a_key(node: RestNode, client: Connection) -> None:
+def test_long_poll_returns_404_when_key_is_deleted(node: RestNode, client: Connection) -> None:
     put(client, "a")
     client.request("GET", "/v1/kv/none?wait=1ms")
     poll = waiting(node, "/v1/kv/a?wait=10s")
@@ -42,7 +42,7 @@ def test_wait_for_the_end_of_a_key(node: RestNode, client: Connection) -> None:
     assert (reply.status, reply.json["code"]) == (404, "key_not_found")
 
 
-def test_what_has_changed_already_is_not_waited_for(
+def test_long_poll_returns_current_state_if_key_already_changed(
     node: RestNode, client: Connection, loop: MemoryLoop
 ) -> None:
     client.request("GET", "/v1/kv/none?wait=1ms")
@@ -56,7 +56,7 @@ def test_what_has_changed_already_is_not_waited_for(
     assert client.request("GET", f"/v1/kv/a?wait=10s&since={revision}").status == 404, "it can't be known"
 
 
-def test_nothing_changed_in_time(client: Connection) -> None:
+def test_long_poll_returns_304_when_wait_expires_without_change(client: Connection) -> None:
     revision = put(client, "a")
     put(client, "b")
     for query in (f"since={revision}&wait=1ms", "wait=1ms", "since=99&wait=1ms"):
@@ -64,7 +64,7 @@ def test_nothing_changed_in_time(client: Connection) -> None:
         assert (reply.status, reply.body, reply.headers["raftkv-revision"]) == (304, b"", "2")
 
 
-def test_a_node_that_stops_has_nobody_wait(node: RestNode, client: Connection) -> None:
+def test_graceful_shutdown_ends_long_poll_with_304(node: RestNode, client: Connection) -> None:
     client.request("GET", "/v1/kv/none?wait=1ms")
     poll = waiting(node, "/v1/kv/a?wait=60s")
     client.close()
@@ -76,15 +76,15 @@ def test_a_node_that_stops_has_nobody_wait(node: RestNode, client: Connection) -
 @pytest.mark.parametrize(
     "query", ["since=1", "revision=1&wait=1s", "wait=soon", "wait=2m", "wait=1s&since=x"]
 )
-def test_a_wrong_wait(client: Connection, query: str) -> None:
+def test_long_poll_with_invalid_query_is_rejected(client: Connection, query: str) -> None:
     reply = client.request("GET", f"/v1/kv/a?{query}")
     assert (reply.status, reply.json["code"]) == (400, "bad_request")
 
 
-def test_a_wait_that_ends_has_looked_at_all_changes_up_to_its_revision(
+def test_expiring_long_poll_finds_deletion_behind_many_unrelated_changes(
     client: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The client continues from that revision."""
+    """The client resumes from the response's revision, so all changes up to there must be scanned."""
     monkeypatch.setattr("raftkv.state_machine.store.watch._CHANGES_SCANNED_PER_PULL", 1)
     client.request("GET", "/v1/kv/none?wait=1ms")
     since = put(client, "a")

@@ -1,4 +1,7 @@
-"""``/v1/prometheus/services``. ``tests/system/deploy/test_discovery.py`` has the real Prometheus."""
+"""Tests for Prometheus service discovery at ``/v1/prometheus/services``.
+
+``tests/system/deploy/test_discovery.py`` runs against a real Prometheus.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ def targets(groups: list[dict[str, Any]]) -> list[str]:
 
 
 @pytest.mark.parametrize("path", [ALL, f"{ALL}/web"])
-def test_an_instance_is_a_target_until_its_lease_expires(
+def test_instance_is_listed_as_target_until_its_lease_expires(
     node: RestNode, client: Connection, path: str
 ) -> None:
     register(client, "web", ttl="10s", meta={"zone": "a"})
@@ -46,7 +49,7 @@ def test_an_instance_is_a_target_until_its_lease_expires(
     assert (reply.status, reply.json) == (200, [])
 
 
-def test_one_service_or_all(client: Connection) -> None:
+def test_targets_are_listed_as_host_and_port_for_named_or_all_services(client: Connection) -> None:
     register(client, "web", address="http://user@w:80/shop?a@b")
     register(client, "web2", address="[::1]:80")
     assert targets(client.request("GET", f"{ALL}/web").json) == ["w:80"]
@@ -62,7 +65,9 @@ def test_one_service_or_all(client: Connection) -> None:
         ({"port": 80, "on": True, "tags": ["a"]}, {"port": "80", "on": "true", "tags": '["a"]'}),
     ],
 )
-def test_any_metadata_gives_valid_labels(client: Connection, meta: Any, labels: dict[str, str]) -> None:
+def test_instance_metadata_is_converted_to_valid_labels(
+    client: Connection, meta: Any, labels: dict[str, str]
+) -> None:
     register(client, "%FF", meta=meta)
     expected = {"service": "\\xff", "id": "i", "address": "a:80"}
     expected |= {f"meta_{name}": value for name, value in labels.items()}
@@ -70,13 +75,13 @@ def test_any_metadata_gives_valid_labels(client: Connection, meta: Any, labels: 
     assert group["labels"] == {f"__meta_raftkv_{name}": value for name, value in expected.items()}
 
 
-def test_a_long_list_is_complete(client: Connection) -> None:
+def test_large_target_list_is_not_truncated(client: Connection) -> None:
     for number in range(45):
         register(client, f"s{number:03}", address=f"a:{number}", meta={"note": "n" * 3500})
     assert targets(client.request("GET", ALL).json) == [f"a:{number}" for number in range(45)]
 
 
-def test_any_node_of_a_secured_sharded_store_lists_all_groups(loop: MemoryLoop) -> None:
+def test_each_node_of_secured_sharded_store_lists_targets_of_all_groups(loop: MemoryLoop) -> None:
     groups = Groups(loop, ROOT_TOKEN)
     try:
         groups.move("g2")

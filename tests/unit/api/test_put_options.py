@@ -1,4 +1,4 @@
-"""Options of a put: idempotency key, TTL and lease. Also the quota."""
+"""Tests for write options (idempotency key, TTL and lease), and for writes near the quota."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ TXN = b'{"then": [{"increment": {"key": "n"}}]}'
         ("POST", "/v1/compact", b'{"revision": 1}'),
     ],
 )
-def test_a_repeated_write_is_done_once_and_answered_alike(
+def test_write_repeated_with_idempotency_key_applies_once_with_same_response(
     node: RestNode, client: Connection, method: str, path: str, body: bytes | None
 ) -> None:
     client.request("PUT", "/v1/kv/b", body=b"")
@@ -45,7 +45,9 @@ def test_a_repeated_write_is_done_once_and_answered_alike(
     assert node.store.revision == revision + 1, "the one meanwhile"
 
 
-def test_a_key_is_for_one_request(node: RestNode, client: Connection) -> None:
+def test_reusing_idempotency_key_for_different_request_returns_422(
+    node: RestNode, client: Connection
+) -> None:
     assert client.request("PUT", "/v1/kv/a", KEY, b"1").status == 201
     for method, path, body in (
         ("PUT", "/v1/kv/a", b"2"),
@@ -63,19 +65,21 @@ def test_a_key_is_for_one_request(node: RestNode, client: Connection) -> None:
 
 
 @pytest.mark.parametrize("token", ["", "x" * 257, "\xe9", "a\tb"])
-def test_a_key_that_cannot_be_one(node: RestNode, client: Connection, token: str) -> None:
+def test_invalid_idempotency_key_is_rejected(node: RestNode, client: Connection, token: str) -> None:
     reply = client.request("PUT", "/v1/kv/a", [("Idempotency-Key", token.encode())], b"1")
     assert (reply.status, reply.json["code"]) == (400, "bad_request")
     assert node.service.commands == []
 
 
-def test_without_one_the_plain_command_is_proposed(node: RestNode, client: Connection) -> None:
+def test_write_without_idempotency_key_proposes_plain_command(node: RestNode, client: Connection) -> None:
     client.request("PUT", "/v1/kv/a", body=b"1")
     client.request("DELETE", "/v1/kv/a")
     assert [decode(command).op for command in node.service.commands] == ["put", "delete"]
 
 
-def test_a_put_with_a_time_to_live_has_a_lease_of_its_own(node: RestNode, client: Connection) -> None:
+def test_put_with_ttl_creates_implicit_lease_that_overwrite_removes(
+    node: RestNode, client: Connection
+) -> None:
     done = client.request("PUT", "/v1/kv/a?ttl=30s", body=b"v")
     assert (done.status, done.json["lease"]) == (201, 1)
     lease = node.service.machine.leases.get(1)
@@ -86,9 +90,11 @@ def test_a_put_with_a_time_to_live_has_a_lease_of_its_own(node: RestNode, client
     assert node.service.machine.leases.get(1) is None
 
 
-def test_a_put_with_a_lease(node: RestNode, client: Connection, loop: MemoryLoop) -> None:
-    refused = client.request("PUT", "/v1/kv/a?lease=7", body=b"")
-    assert (refused.status, refused.json["code"]) == (404, "no_such_lease")
+def test_put_attaches_key_to_existing_lease_and_rejects_unknown_lease(
+    node: RestNode, client: Connection, loop: MemoryLoop
+) -> None:
+    rejected = client.request("PUT", "/v1/kv/a?lease=7", body=b"")
+    assert (rejected.status, rejected.json["code"]) == (404, "no_such_lease")
     loop.run(node.service.propose(encode_grant(5_000, 7)))
     assert client.request("PUT", "/v1/kv/a?lease=7", body=b"").json["lease"] == 7
     assert node.store.list_leased_keys(7) == [b"a"]
@@ -97,7 +103,7 @@ def test_a_put_with_a_lease(node: RestNode, client: Connection, loop: MemoryLoop
 @pytest.mark.parametrize(
     "query", ["ttl=5w", "ttl=99ms", "ttl=", "lease=0", "lease=x", "ttl=5s&lease=1", "ttl=999999999h"]
 )
-def test_a_lease_that_cannot_be(node: RestNode, client: Connection, query: str) -> None:
+def test_invalid_ttl_or_lease_parameter_is_rejected(node: RestNode, client: Connection, query: str) -> None:
     assert client.request("PUT", f"/v1/kv/a?{query}", body=b"").status == 400
     assert client.request("DELETE", f"/v1/kv/a?{query}").status == 400
     assert node.service.commands == []
@@ -105,7 +111,7 @@ def test_a_lease_that_cannot_be(node: RestNode, client: Connection, query: str) 
 
 @pytest.fixture
 def full(loop: MemoryLoop) -> Iterator[RestNode]:
-    """A node whose store is at its quota, less 100 bytes."""
+    """A node whose store is 100 bytes below its quota."""
     node = RestNode(loop)
     node.service.database.quota.limit_bytes = 1_000
     loop.run(node.service.propose(encode_level(FEATURE_LEVEL)))
@@ -115,7 +121,7 @@ def full(loop: MemoryLoop) -> Iterator[RestNode]:
     node.close()
 
 
-def test_a_node_that_has_not_seen_a_deletion_yet_looks_again(
+def test_lagging_node_rechecks_quota_after_read_barrier(
     full: RestNode, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def barrier(deadline: float) -> None:
@@ -126,7 +132,7 @@ def test_a_node_that_has_not_seen_a_deletion_yet_looks_again(
         assert client.request("PUT", "/v1/kv/a", body=b"v" * 200).status == 201
 
 
-def test_what_was_done_before_the_store_was_full_is_answered_again(full: RestNode) -> None:
+def test_idempotent_retry_returns_original_response_when_store_is_full(full: RestNode) -> None:
     with Connection(full) as client:
         first = client.request("PUT", "/v1/kv/a", KEY, b"v" * 50)
         assert first.status == 201
@@ -136,10 +142,10 @@ def test_what_was_done_before_the_store_was_full_is_answered_again(full: RestNod
 
 
 def node_row_bytes() -> int:
-    return 28  # of a row but its value
+    return 28  # per-row overhead
 
 
-def test_a_full_store_takes_no_more_and_says_what_to_do(full: RestNode) -> None:
+def test_full_store_rejects_writes_over_quota_but_allows_reads_and_deletes(full: RestNode) -> None:
     value = b"v" * 200
     put = {"put": {"key": "a", "value": value.decode()}}
     increment = {"increment": {"key": "n" * 64}}

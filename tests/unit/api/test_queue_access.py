@@ -1,4 +1,4 @@
-"""The permissions on ``queues/{NAME}/*`` govern the routes of a queue."""
+"""Tests for access control on queue routes, which use the permissions on ``queues/{NAME}/*``."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def user_with(root: Curl, actions: str, name: str = "ada") -> Curl:
 
 
 @pytest.mark.parametrize("actions", ["read", "write", "read,write"])
-def test_each_route_needs_its_permission_and_names_it(root: Curl, actions: str) -> None:
+def test_queue_routes_require_permission_and_name_it_when_denied(root: Curl, actions: str) -> None:
     user = user_with(root, actions)
     root.put(*"abcdef")
     receipts = [{"receipt": root.take()["receipt"]} for _ in range(4)]
@@ -48,7 +48,7 @@ def test_each_route_needs_its_permission_and_names_it(root: Curl, actions: str) 
         *(("read,write", f"POST /dead/{action}", {"task": "t"}) for action in ("retry", "delete")),
         ("read,write", "POST /take", {"ttl": "1h"}),
         ("read,write", "POST /ack", receipts.pop() | {"next": {"lease": lease}}),
-        *(("write", f"POST /{each}", receipts.pop()) for each in ("ack", "fail", "release")),
+        *(("write", f"POST /{action}", receipts.pop()) for action in ("ack", "fail", "release")),
         *(("write", route, {}) for route in ("DELETE /jobs/f", "POST /jobs/f/retry", "DELETE /jobs")),
         *(("write", f"{method} /paused", {}) for method in ("PUT", "DELETE")),
     ]
@@ -66,7 +66,9 @@ def test_each_route_needs_its_permission_and_names_it(root: Curl, actions: str) 
         ({"if": [{"key": f"{PREFIX}ids/a", "target": "exists"}]}, f"read:{PREFIX}*"),
     ],
 )
-def test_writes_and_conditions_are_the_callers(root: Curl, own: dict[str, Any], permission: str) -> None:
+def test_operations_and_conditions_attached_to_put_or_ack_need_caller_permission(
+    root: Curl, own: dict[str, Any], permission: str
+) -> None:
     user = user_with(root, "write")
     root.put("a")
     assert user.ask("POST /ack", receipt=root.take()["receipt"], **own).json["permission"] == permission
@@ -74,20 +76,20 @@ def test_writes_and_conditions_are_the_callers(root: Curl, own: dict[str, Any], 
     assert root.counts() == {"running": 1}
 
 
-def test_a_worker_cannot_use_a_foreign_lease(root: Curl) -> None:
+def test_take_with_lease_of_inaccessible_key_is_denied(root: Curl) -> None:
     lease = root.do("PUT /v1/kv/secret?ttl=1h")["lease"]
     root.put("a")
     assert user_with(root, "read,write").refusal("POST /take", lease=lease) == "permission_denied"
 
 
-def test_a_permission_that_is_withdrawn_ends_a_wait(root: Curl) -> None:
+def test_revoking_permission_ends_waiting_requests_with_403(root: Curl) -> None:
     user = user_with(root, "read,write")
     waiting = [user.send("GET ?wait=1h"), user.waiter(), user.waiter()]
     grant(root, "ada", "write")
-    assert [each.reply().status for each in waiting] == [403] * 3
+    assert [request.reply().status for request in waiting] == [403] * 3
 
 
-def test_permissions_are_checked_again_before_a_claim(root: Curl) -> None:
+def test_permissions_are_rechecked_before_job_is_claimed(root: Curl) -> None:
     user = user_with(root, "read,write")
     with Hold(root.node, root.node.service, "read_barrier") as hold:
         sent = user.send("POST /take", ttl="1h")
@@ -97,9 +99,9 @@ def test_permissions_are_checked_again_before_a_claim(root: Curl) -> None:
     assert (sent.reply().status, root.counts()) == (403, {"waiting": 1})
 
 
-def test_an_anonymous_wait_gets_no_job_once_credentials_are_required(node: RestNode) -> None:
+def test_anonymous_waiters_get_401_after_authentication_is_enabled(node: RestNode) -> None:
     waiting = [Curl(node).waiter(), Curl(node).send("GET ?wait=1h")]
     node.run(asyncio.sleep(0.1))
     node.loop.call(node.service.database.accounts.set_root_tokens, [ROOT_TOKEN])
     Curl(node, headers=tuple(bearer(ROOT_TOKEN))).put("a")
-    assert [each.reply().status for each in waiting] == [401, 401]
+    assert [request.reply().status for request in waiting] == [401, 401]

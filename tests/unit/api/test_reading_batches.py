@@ -1,4 +1,4 @@
-"""A batch that only reads is linearizable without the log."""
+"""Tests for read-only batches, which are linearizable without going through the log."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def batch(node: RestNode, operations: list[Any], headers: Headers = ()) -> Reply
         return client.request("POST", "/v1/batch", headers, json.dumps({"ops": operations}).encode())
 
 
-def test_it_gives_the_results_of_the_log_without_it(node: RestNode) -> None:
+def test_read_only_batch_skips_log_and_returns_same_results(node: RestNode) -> None:
     for key in (b"a", b"k"):
         node.store.put(key, b"v", None)
     results = batch(node, READS * 5, [("Idempotency-Key", "key")]).json["results"]
@@ -42,12 +42,14 @@ def test_it_gives_the_results_of_the_log_without_it(node: RestNode) -> None:
     "operation",
     [NO_CHANGE, {"txn": {"else": [NO_CHANGE]}}, {"txn": {"if": [{"key": "a", "end": "z", "value": ""}]}}],
 )
-def test_what_may_write_or_take_long_needs_the_log(node: RestNode, operation: Any) -> None:
+def test_batch_with_possible_write_or_range_condition_goes_through_log(
+    node: RestNode, operation: Any
+) -> None:
     assert batch(node, [GET, operation]).status == 200
     assert len(node.service.commands) == 1
 
 
-def test_it_reads_after_the_confirmation(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_only_batch_reads_after_read_barrier(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
     async def catch_up(deadline: float, *, by_lease: bool = False) -> None:
         node.store.put(b"k", b"late", None)
 
@@ -55,13 +57,13 @@ def test_it_reads_after_the_confirmation(node: RestNode, monkeypatch: pytest.Mon
     assert batch(node, [GET]).json["results"][0]["get"]["item"]["value"] == "late"
 
 
-def test_it_needs_the_permission_for_all_keys(loop: MemoryLoop) -> None:
+def test_read_only_batch_needs_permission_for_every_key(loop: MemoryLoop) -> None:
     with closing(RestNode(loop, root_token=ROOT_TOKEN)) as node:
         headers = create_accounts(node).headers["reader"]
-        assert [batch(node, each, headers).status for each in ([GET], READS)] == [200, 403]
+        assert [batch(node, operations, headers).status for operations in ([GET], READS)] == [200, 403]
 
 
-def test_each_group_confirms_its_own_reads(loop: MemoryLoop) -> None:
+def test_sharded_read_only_batch_needs_quorum_only_in_groups_being_read(loop: MemoryLoop) -> None:
     with closing(Groups(loop)) as groups:
         home = groups.home
         other = groups.other
@@ -71,8 +73,8 @@ def test_each_group_confirms_its_own_reads(loop: MemoryLoop) -> None:
         for node in (home, other):
             node.service.commands.clear()
         both = [GET, {"get": {"key": "a"}}]
-        *found, spanning = batch(home, [*both, READS[2]], [("Idempotency-Key", "key")]).json["results"]
-        assert [each["get"]["item"]["value"] for each in found] == [KEY, "a"]
+        *results, spanning = batch(home, [*both, READS[2]], [("Idempotency-Key", "key")]).json["results"]
+        assert [result["get"]["item"]["value"] for result in results] == [KEY, "a"]
         assert spanning["error"]["code"] == "cross_shard"
         assert home.service.commands == other.service.commands == []
 

@@ -1,4 +1,4 @@
-"""``?redirect=true`` redirects to the leader."""
+"""Tests for redirecting requests to the leader with ``?redirect=true``."""
 
 from __future__ import annotations
 
@@ -17,32 +17,36 @@ from tests.support.api.node import N1, RestNode
         ("/v1/locks/l?redirect=true", "/v1/locks/l"),
     ],
 )
-def test_a_follower_says_where_the_leader_is(client: Connection, asked: str, rest: str) -> None:
+def test_follower_redirects_to_leader_url_without_redirect_parameter(
+    client: Connection, asked: str, rest: str
+) -> None:
     reply = client.request("GET", asked)
     assert (reply.status, reply.headers["location"]) == (307, f"http://n2:8001{rest}")
     assert (reply.headers["raftkv-node"], reply.headers["raftkv-leader"]) == ("n1", "n2")
 
 
-def test_nothing_is_done_and_the_connection_goes_on(node: RestNode, client: Connection) -> None:
+def test_redirected_write_is_not_applied_and_connection_stays_open(
+    node: RestNode, client: Connection
+) -> None:
     assert client.request("PUT", "/v1/kv/a?redirect=true", body=b"v").status == 307
     assert client.request("GET", "/v1/kv/a").status == 404
     assert node.service.commands == []
 
 
-def test_who_leads_or_was_not_asked_to_redirect_serves(node: RestNode, client: Connection) -> None:
+def test_request_is_served_on_leader_or_when_redirect_is_false(node: RestNode, client: Connection) -> None:
     assert client.request("PUT", "/v1/kv/a?redirect=false&if_absent=true", body=b"v").status == 201
     node.service.leader = N1
     assert client.request("PUT", "/v1/kv/a?redirect=true", body=b"w").status == 200
     assert client.request("GET", "/v1/kv/a?redirect=true&format=json").json["value"] == "w"
 
 
-def test_without_a_leader_there_is_nowhere_to_go(node: RestNode, client: Connection) -> None:
+def test_redirect_without_leader_returns_503_with_retry_after(node: RestNode, client: Connection) -> None:
     node.service.leader = None
     reply = client.request("PUT", "/v1/kv/a?redirect=true", body=b"v")
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (503, "no_quorum", "not_applied")
     assert reply.headers["retry-after"] == "1"
 
 
-def test_a_value_that_is_no_flag_a_second_one_and_other_paths_are_refused(client: Connection) -> None:
-    for asked in ("/v1/kv/a?redirect=yes", "/v1/kv/a?redirect=1&redirect=1", "/readyz?redirect=true"):
-        assert client.request("GET", asked).status == 400
+def test_invalid_duplicate_or_unsupported_redirect_parameter_is_rejected(client: Connection) -> None:
+    for target in ("/v1/kv/a?redirect=yes", "/v1/kv/a?redirect=1&redirect=1", "/readyz?redirect=true"):
+        assert client.request("GET", target).status == 400

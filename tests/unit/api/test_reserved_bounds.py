@@ -1,4 +1,4 @@
-"""Errors and audit records can name any range, also one that begins or ends at a reserved key."""
+"""Tests for how errors and audit records name a range that starts or ends at a reserved key."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ RESERVED = [
 BOUNDS = [*RESERVED, FIRST_CLIENT_KEY, FIRST_CLIENT_KEY + b"\0", b"a", b"\xff"]
 
 
-def test_the_permission_for_any_range_has_a_text_without_reserved_keys() -> None:
+def test_formatted_permission_never_contains_reserved_prefix() -> None:
     for start, end in product(BOUNDS, [*BOUNDS, None]):
         text = format_permission([Action.READ], start, end)
-        assert not any(each.decode() in text for each in (ACCOUNTS_PREFIX, LOCK, ELECTION, SERVICE))
+        assert not any(prefix.decode() in text for prefix in (ACCOUNTS_PREFIX, LOCK, ELECTION, SERVICE))
 
 
 @pytest.mark.parametrize("is_sharded", [False, True])
-def test_a_range_that_ends_at_a_reserved_key_is_denied(
+def test_unauthorized_history_query_ending_at_reserved_key_returns_403(
     loop: MemoryLoop, tmp_path: Path, is_sharded: bool
 ) -> None:
     store = Store(loop, tmp_path, is_sharded=is_sharded)

@@ -1,4 +1,4 @@
-"""What all responses have in common, and those that are sent in pieces."""
+"""Tests for common response headers, and for large responses that are written in chunks."""
 
 from __future__ import annotations
 
@@ -8,32 +8,34 @@ from tests.support.api.client import Connection, request_bytes
 from tests.support.api.node import RestNode
 
 
-def test_a_response_names_the_cluster_but_no_versions(node: RestNode, client: Connection) -> None:
+def test_response_headers_have_cluster_id_and_no_server_version(node: RestNode, client: Connection) -> None:
     headers = client.request("GET", "/livez").headers
     assert (headers["raftkv-cluster"], headers["server"]) == (node.service.cluster_id, "raftkv")
     assert headers["date"].endswith(" GMT")
 
 
-def test_http_1_0_is_told_that_its_connection_stays(client: Connection) -> None:
+def test_http_1_0_keep_alive_request_gets_keep_alive_header(client: Connection) -> None:
     for _ in range(2):
         client.send(b"GET /v1/kv/a HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
         assert client.reply().headers["connection"] == "keep-alive"
 
 
-def test_a_content_type_that_is_not_ascii(node: RestNode, client: Connection) -> None:
+def test_non_ascii_content_type_is_returned_unchanged(node: RestNode, client: Connection) -> None:
     node.store.put(b"a", b"v", "text/ö")
     assert client.request("GET", "/v1/kv/a").headers["content-type"] == "text/ö"
 
 
 @pytest.mark.parametrize("value", ["a\r\nSet-Cookie: x", "a\nb", "a\rb"])
-def test_a_header_that_would_end_its_line_is_not_sent(node: RestNode, client: Connection, value: str) -> None:
+def test_line_break_in_content_type_returns_500_without_header_injection(
+    node: RestNode, client: Connection, value: str
+) -> None:
     node.store.put(b"a", b"v", value)
     reply = client.request("GET", "/v1/kv/a")
     assert (reply.status, reply.json["code"], "set-cookie" in reply.headers) == (500, "internal", False)
     assert client.request("GET", "/livez").status == 200
 
 
-def test_head_has_the_length_of_a_value_and_none_for_a_stream(node: RestNode, client: Connection) -> None:
+def test_head_has_content_length_for_value_but_not_for_stream(node: RestNode, client: Connection) -> None:
     node.store.put(b"a", b"abc", None)
     assert client.request("HEAD", "/v1/kv/a").headers["content-length"] == "3"
     reply = client.request("HEAD", "/v1/watch?key=a")
@@ -41,28 +43,27 @@ def test_head_has_the_length_of_a_value_and_none_for_a_stream(node: RestNode, cl
     assert client.request("GET", "/livez").status == 200
 
 
-def test_not_modified_has_no_body_and_no_length(client: Connection) -> None:
+def test_not_modified_response_has_no_body_or_content_length(client: Connection) -> None:
     tag = client.request("PUT", "/v1/kv/a", body=b"abc").headers["etag"]
     reply = client.request("GET", "/v1/kv/a", [("If-None-Match", tag)])
     assert (reply.status, reply.headers["etag"], "content-length" in reply.headers) == (304, tag, False)
     assert client.request("GET", "/livez").status == 200
 
 
-def test_a_body_that_no_buffer_takes_at_once(node: RestNode, client: Connection) -> None:
-    """... also if its connection is closed after it."""
+def test_large_body_is_sent_completely_before_connection_closes(node: RestNode, client: Connection) -> None:
     node.store.put(b"a", value := bytes(range(256)) * (8 << 10), None)
     assert client.request("GET", "/v1/kv/a", [("Connection", "close")]).body == value
     assert client.is_closed()
 
 
-def test_head_has_the_length_of_the_pieces_that_it_leaves_out(node: RestNode, client: Connection) -> None:
+def test_head_content_length_matches_get_body_for_large_listing(node: RestNode, client: Connection) -> None:
     node.store.put(b"a", b"v" * (1 << 20), None)
     head, get = (client.request(method, "/v1/kv") for method in ("HEAD", "GET"))
     assert int(head.headers["content-length"]) == len(get.body)
     assert get.json["items"][0]["value"] == "v" * (1 << 20)
 
 
-def test_pieces_that_wait_for_their_client_count_towards_the_budget(node: RestNode) -> None:
+def test_unsent_response_counts_toward_memory_budget_until_disconnect(node: RestNode) -> None:
     node.store.put(b"a", b"v" * (4 << 20), None)
     with Connection(node) as stuck:
         stuck.send(request_bytes("GET", "/v1/kv"))

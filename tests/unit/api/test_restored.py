@@ -1,4 +1,4 @@
-"""A restored cluster rejects revisions of the cluster before it."""
+"""Tests for how a cluster restored from a backup handles revisions of the original cluster."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def _restored(node: RestNode, loop: MemoryLoop, client: Connection) -> None:
         (f"/v1/kv?prefix=&revision={SEEN}", (), BEGINS_AT),
     ],
 )
-def test_a_revision_of_the_old_cluster_is_gone(
+def test_read_or_watch_at_pre_restore_revision_returns_410(
     client: Connection, target: str, headers: tuple[tuple[str, str], ...], oldest: int
 ) -> None:
     reply = client.request("GET", target, headers)
@@ -56,13 +56,13 @@ def test_a_revision_of_the_old_cluster_is_gone(
     assert f"revision {oldest}" in reply.json["detail"]
 
 
-def test_a_condition_on_an_old_revision_fails_if_the_backup_has_another(client: Connection) -> None:
-    refused = client.request("PUT", "/v1/kv/a", [("If-Match", f'"{SEEN}"')], b"x")
-    assert refused.status == 412
+def test_if_match_accepts_restored_revision_and_rejects_revision_lost_in_restore(client: Connection) -> None:
+    rejected = client.request("PUT", "/v1/kv/a", [("If-Match", f'"{SEEN}"')], b"x")
+    assert rejected.status == 412
     assert client.request("PUT", "/v1/kv/a", [("If-Match", '"2"')], b"x").status == 200
 
 
-def test_the_new_cluster_goes_on_from_where_it_begins(client: Connection) -> None:
+def test_restored_cluster_serves_reads_and_writes_from_bumped_revision(client: Connection) -> None:
     for query in (f"revision={BEGINS_AT}", f"min_revision={BEGINS_AT}", "min_revision=0"):
         reply = client.request("GET", f"/v1/kv/a?{query}")
         assert (reply.status, reply.body) == (200, b"old")

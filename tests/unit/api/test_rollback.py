@@ -1,4 +1,4 @@
-"""Rollbacks in a full store."""
+"""Tests for rollbacks that are interrupted or run in a full store."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.virtual_time import MemoryLoop
 def store(
     request: pytest.FixtureRequest, loop: MemoryLoop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Store]:
-    """A store in which a page of a rollback has two keys."""
+    """A store whose rollbacks process two keys per page."""
     monkeypatch.setattr(rollback, "_PAGE_KEYS", 2)
     store = Store(loop, tmp_path, is_sharded=request.param == "sharded")
     yield store
@@ -26,17 +26,19 @@ def store(
 
 
 def reasons_of(store: Store, **query: str) -> set[str]:
-    return {each["reason"] for each in store.all("skipped", "POST /v1/rollback", **query)}
+    return {skipped["reason"] for skipped in store.all("skipped", "POST /v1/rollback", **query)}
 
 
 @pytest.mark.parametrize("store", ["single"], indirect=True)
-def test_an_interrupted_rollback_is_resumed(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeating_interrupted_rollback_restores_remaining_keys(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store.set("a", "good")
     time = store.set("b", "good")
     store.set("a", "bad")
     store.set("b", "bad")
 
-    # The batch is refused and divided. Its first half is written, and its second half fails.
+    # The batch is rejected and split. Its first half is written, and its second half fails.
     errors = iter([QuotaExceeded("full"), None, NoQuorum("no leader")])
     apply = rollback.execute_batch_request
 
@@ -60,7 +62,7 @@ def fill(store: Store, room_bytes: int = 0) -> None:
         database.quota.limit_bytes = database.statistics().size_bytes + room_bytes
 
 
-def test_later_pages_make_room_for_earlier_ones(store: Store) -> None:
+def test_rollback_in_full_store_uses_space_freed_by_later_pages(store: Store) -> None:
     for number in range(3):
         time = store.set(f"{{k}}/a{number}", "good" * 20)
     good = store.values(prefix="")
@@ -76,7 +78,9 @@ def test_later_pages_make_room_for_earlier_ones(store: Store) -> None:
 
 
 @pytest.mark.parametrize(("bad", "room_bytes"), [((110, 100, 120), -50), ((99, 103, 100), 0)])
-def test_values_count_only_with_what_they_add(store: Store, bad: tuple[int, ...], room_bytes: int) -> None:
+def test_rollback_in_full_store_succeeds_if_total_size_does_not_grow(
+    store: Store, bad: tuple[int, ...], room_bytes: int
+) -> None:
     for number in range(3):
         time = store.set(f"{{k}}/{number}", "g" * 100)
     store.move("g2")
@@ -87,7 +91,7 @@ def test_values_count_only_with_what_they_add(store: Store, bad: tuple[int, ...]
     assert set(store.values(prefix="").values()) == {"g" * 100}
 
 
-def test_a_rollback_does_not_exceed_the_quota(store: Store) -> None:
+def test_rollback_that_would_exceed_quota_fails_with_unknown_outcome(store: Store) -> None:
     time = store.set("{k}/a", "good" * 100)
     store.set("{k}/a", None)
     store.set("{k}/b", "junk")

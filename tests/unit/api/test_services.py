@@ -1,4 +1,4 @@
-"""``/v1/services``: instances are listed while their leases exist."""
+"""Tests for service registration and discovery at ``/v1/services``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.state_machine.encoded import encode_tick
 BODY = b'{"id": "i1", "address": "10.0.0.1:80", "ttl": "10s", "meta": {"zone": "a"}}'
 
 
-def test_a_life(node: RestNode, client: Connection) -> None:
+def test_instance_is_listed_until_lease_expiry_or_deregistration(node: RestNode, client: Connection) -> None:
     reply = client.request("POST", "/v1/services/web", body=BODY)
     assert (reply.status, reply.json) == (201, {"name": "web", "id": "i1", "lease": 1, "revision": 1})
     body = b'{"id": "a/\xc3\xa9", "address": "10.0.0.2:80", "ttl": "30s"}'
@@ -39,7 +39,7 @@ def test_a_life(node: RestNode, client: Connection) -> None:
     assert client.request("GET", "/v1/leases").json["leases"] == []
 
 
-def test_registered_again_it_is_the_same_instance(node: RestNode, client: Connection) -> None:
+def test_registering_again_keeps_instance_and_replaces_its_lease(node: RestNode, client: Connection) -> None:
     for _ in range(2):
         assert client.request("POST", "/v1/services/web", body=BODY).status == 201
     (instance,) = client.request("GET", "/v1/services/web").json["instances"]
@@ -47,7 +47,7 @@ def test_registered_again_it_is_the_same_instance(node: RestNode, client: Connec
     assert len(node.service.machine.leases) == 1
 
 
-def test_instances_that_share_a_lease(client: Connection) -> None:
+def test_revoking_shared_lease_removes_all_its_instances(client: Connection) -> None:
     assert client.request("POST", "/v1/leases", body=b'{"ttl": "10s"}').json["lease"] == 1
     for name in ("web", "api"):
         body = b'{"id": "i", "address": "x:1", "lease": 1}'
@@ -59,7 +59,7 @@ def test_instances_that_share_a_lease(client: Connection) -> None:
     assert (reply.status, reply.json["code"]) == (404, "no_such_lease")
 
 
-def test_repeated_with_its_key_it_happens_once(node: RestNode, client: Connection) -> None:
+def test_registration_repeated_with_idempotency_key_applies_once(node: RestNode, client: Connection) -> None:
     headers = [("Idempotency-Key", "k")]
     replies = [client.request("POST", "/v1/services/web", headers, BODY) for _ in range(2)]
     assert replies[0].json == replies[1].json
@@ -85,7 +85,7 @@ def test_repeated_with_its_key_it_happens_once(node: RestNode, client: Connectio
         ("DELETE", "/web/a/b", None),
     ],
 )
-def test_what_is_refused(
+def test_invalid_service_request_is_rejected_without_proposal(
     node: RestNode, client: Connection, method: str, path: str, body: bytes | None
 ) -> None:
     reply = client.request(method, f"/v1/services{path}", body=body)
@@ -93,7 +93,7 @@ def test_what_is_refused(
     assert node.service.commands == []
 
 
-def test_meta_that_json_can_not_say_is_refused(client: Connection) -> None:
+def test_metadata_not_representable_in_json_is_rejected(client: Connection) -> None:
     body = msgpack.packb({"id": "i", "address": "x:1", "ttl": "10s", "meta": b"\xff"})
     reply = client.request("POST", "/v1/services/web", [("Content-Type", "application/msgpack")], body)
     assert reply.status == 400
@@ -103,18 +103,22 @@ def test_meta_that_json_can_not_say_is_refused(client: Connection) -> None:
     ("method", "path", "allow"),
     [("PUT", "/web", "GET, HEAD, POST"), ("GET", "/web/i1", "DELETE"), ("POST", "", "GET, HEAD")],
 )
-def test_a_wrong_method(client: Connection, method: str, path: str, allow: str) -> None:
+def test_unsupported_method_returns_405_with_allow_header(
+    client: Connection, method: str, path: str, allow: str
+) -> None:
     reply = client.request(method, f"/v1/services{path}")
     assert (reply.status, reply.headers["allow"]) == (405, allow)
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_INSTANCES_PER_SERVICE", 2), ("MAX_SERVICE_BYTES", 250)])
-def test_a_full_service(client: Connection, monkeypatch: pytest.MonkeyPatch, limit: str, value: int) -> None:
+def test_full_service_rejects_new_instance_but_allows_reregistration(
+    client: Connection, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
+) -> None:
     def register(service: str, instance: bytes) -> Reply:
         return client.request("POST", f"/v1/services/{service}", body=BODY.replace(b"i1", instance))
 
     monkeypatch.setattr(locks, limit, value)
-    assert [register("web", each).status for each in (b"i1", b"i2")] == [201, 201]
+    assert [register("web", instance).status for instance in (b"i1", b"i2")] == [201, 201]
     rejected = register("web", b"i3")
     assert (rejected.status, rejected.json["code"]) == (413, "too_costly")
     assert len(client.request("GET", "/v1/services/web").json["instances"]) == 2

@@ -1,4 +1,4 @@
-"""``GET /v1/snapshot``: a backup is complete and consistent, and doesn't slow down other requests."""
+"""Tests for ``GET /v1/snapshot``: backups are complete and consistent, and don't block other requests."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ Lines = list[MutableMapping[str, Any]]
 
 @pytest.fixture(autouse=True)
 def _no_rest(monkeypatch: pytest.MonkeyPatch) -> None:
-    """How long a backup takes is not what is looked at here."""
+    """Disable backup throttling, which these tests don't cover."""
     monkeypatch.setattr("raftkv.server.snapshots.backup._LOOP_SHARE", 1.0)
 
 
@@ -50,65 +50,67 @@ def read_back(content: bytes) -> tuple[BackupSummary, KvMachine]:
     return summary, restore.finish()
 
 
-def cut_off(answer: http.client.HTTPResponse) -> None:
+def cut_off(response: http.client.HTTPResponse) -> None:
     with pytest.raises((http.client.IncompleteRead, ConnectionResetError)):
-        answer.read()
+        response.read()
 
 
 def reasons(lines: Lines) -> list[str]:
     return [line["reason"] for line in lines if line["event"] == "Backup interrupted"]
 
 
-def test_it_is_the_machine(node: RestNode) -> None:
+def test_backup_contains_full_state_and_has_metadata_headers(node: RestNode) -> None:
     fill(node, 3_000)
-    with asked(node) as answer:
-        content = answer.read()
-    assert answer.status == 200
-    assert answer.headers["Raftkv-Revision"] == answer.headers["Raftkv-Keys"] == "3000"
-    assert answer.headers["Raftkv-Consistency"] == "linearizable"
-    assert answer.headers["Raftkv-Node"] == "n1"
-    assert answer.headers["Cache-Control"] == "no-store"
+    with asked(node) as response:
+        content = response.read()
+    assert response.status == 200
+    assert response.headers["Raftkv-Revision"] == response.headers["Raftkv-Keys"] == "3000"
+    assert response.headers["Raftkv-Consistency"] == "linearizable"
+    assert response.headers["Raftkv-Node"] == "n1"
+    assert response.headers["Cache-Control"] == "no-store"
     name = 'attachment; filename="raftkv-0123456789abcdef-3000.snap"'
-    assert answer.headers["Content-Disposition"] == name
+    assert response.headers["Content-Disposition"] == name
     summary, machine = read_back(content)
     assert (summary.source, summary.meta) == (OWNER, BACKED_UP)
     assert seen(machine) == seen(node.service.machine)
 
 
-def test_an_empty_machine_has_a_backup_too(node: RestNode) -> None:
-    with asked(node) as answer:
-        assert seen(read_back(answer.read())[1]) == seen(KvMachine())
+def test_backup_of_empty_store_restores_to_empty_state(node: RestNode) -> None:
+    with asked(node) as response:
+        assert seen(read_back(response.read())[1]) == seen(KvMachine())
 
 
-def test_it_is_of_one_moment_whatever_is_written_meanwhile(node: RestNode, client: Connection) -> None:
+def test_backup_excludes_writes_made_during_download(node: RestNode, client: Connection) -> None:
     fill(node, LARGE)
     before = seen(node.service.machine)
-    with asked(node) as answer:
+    with asked(node) as response:
         for number in range(0, LARGE, 125):
             assert client.request("PUT", f"/v1/kv/k{number:06d}", body=b"changed").status == 200
         assert client.request("DELETE", f"/v1/kv/k{LARGE - 1:06d}").status == 200
-        content = answer.read()
+        content = response.read()
     assert seen(read_back(content)[1]) == before
     assert seen(node.service.machine) != before
 
 
-def test_less_than_all_of_it_is_no_backup(node: RestNode) -> None:
+def test_truncated_backup_is_detected_as_corrupt(node: RestNode) -> None:
     fill(node, 200)
-    with asked(node) as answer:
-        content = answer.read()
+    with asked(node) as response:
+        content = response.read()
     for cut in (len(content) - 1, len(content) - 28, len(content) // 2):
         with pytest.raises(CorruptBackupError, match="the file ends"):
             read_back(content[:cut])
 
 
-def test_consistency_is_as_for_reads(node: RestNode, client: Connection) -> None:
+def test_backup_requires_quorum_unless_stale_consistency_is_requested(
+    node: RestNode, client: Connection
+) -> None:
     node.service.barrier_error = NoQuorum("nobody leads")
-    refused = client.request("GET", "/v1/snapshot")
-    assert (refused.status, refused.json["code"]) == (503, "no_quorum")
-    with asked(node, "?consistency=stale") as answer:
-        assert (answer.status, answer.headers["Raftkv-Staleness-Ms"]) == (200, "12")
-        assert answer.headers["Raftkv-Consistency"] == "stale"
-        read_back(answer.read())
+    rejected = client.request("GET", "/v1/snapshot")
+    assert (rejected.status, rejected.json["code"]) == (503, "no_quorum")
+    with asked(node, "?consistency=stale") as response:
+        assert (response.status, response.headers["Raftkv-Staleness-Ms"]) == (200, "12")
+        assert response.headers["Raftkv-Consistency"] == "stale"
+        read_back(response.read())
     node.service.staleness = None
     assert client.request("GET", "/v1/snapshot?consistency=stale").status == 503
     node.service.barrier_error = None
@@ -116,24 +118,26 @@ def test_consistency_is_as_for_reads(node: RestNode, client: Connection) -> None
     assert client.request("GET", "/v1/snapshot").status == 429
 
 
-def test_what_is_no_such_request_is_refused(client: Connection) -> None:
+def test_invalid_query_or_method_is_rejected(client: Connection) -> None:
     assert client.request("GET", "/v1/snapshot?consistency=linear").status == 400
     assert client.request("GET", "/v1/snapshot?prefix=a").status == 400
     assert client.request("DELETE", "/v1/snapshot").status == 405
 
 
-def test_it_begins_after_the_barrier(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What was acknowledged elsewhere before the request is in it, though it comes here with the barrier."""
+def test_backup_includes_write_applied_during_read_barrier(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another node may have acknowledged that write before the backup was requested."""
 
     async def barrier(deadline: float, *, by_lease: bool) -> None:
         node.store.put(b"late", b"", None)
 
     monkeypatch.setattr(node.service, "read_barrier", barrier)
-    with asked(node) as answer:
-        assert read_back(answer.read())[1].store.get(b"late") is not None
+    with asked(node) as response:
+        assert read_back(response.read())[1].store.get(b"late") is not None
 
 
-def test_requests_that_wait_for_a_quorum_do_not_count_as_backups(
+def test_requests_waiting_for_quorum_do_not_count_toward_backup_limit(
     node: RestNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     all_wait = asyncio.Barrier(LIMITS.max_backups + 1)
@@ -150,19 +154,19 @@ def test_requests_that_wait_for_a_quorum_do_not_count_as_backups(
         assert [client.reply().status for client in clients] == [503] * len(clients)
 
 
-def test_head_has_no_body_and_holds_nothing(node: RestNode, client: Connection) -> None:
+def test_head_reports_key_count_without_leaking_snapshots(node: RestNode, client: Connection) -> None:
     fill(node, 10)
     for _ in range(MAX_OPEN_SNAPSHOTS + 1):
         reply = client.request("HEAD", "/v1/snapshot")
         assert (reply.status, reply.headers["raftkv-keys"]) == (200, "10")
 
 
-def test_few_at_a_time(node: RestNode, client: Connection) -> None:
+def test_third_concurrent_backup_gets_429_until_another_finishes(node: RestNode, client: Connection) -> None:
     fill(node, LARGE)
     with asked(node) as first, asked(node) as second:
-        refused = client.request("GET", "/v1/snapshot")
-        assert (refused.status, refused.json["code"]) == (429, "too_many_requests")
-        assert refused.headers["retry-after"] == "1"
+        rejected = client.request("GET", "/v1/snapshot")
+        assert (rejected.status, rejected.json["code"]) == (429, "too_many_requests")
+        assert rejected.headers["retry-after"] == "1"
         read_back(second.read())
         with asked(node) as third:
             assert third.status == 200
@@ -170,12 +174,12 @@ def test_few_at_a_time(node: RestNode, client: Connection) -> None:
         read_back(first.read())
 
 
-def test_who_goes_away_leaves_nothing_behind(node: RestNode, log_lines: Lines) -> None:
+def test_client_disconnect_releases_snapshot_without_warning(node: RestNode, log_lines: Lines) -> None:
     fill(node, LARGE)
     for _ in range(MAX_OPEN_SNAPSHOTS + 1):
-        with asked(node) as answer:
-            assert answer.status == 200
-            assert answer.read(1000)
+        with asked(node) as response:
+            assert response.status == 200
+            assert response.read(1000)
         node.wait_for_no_connections()
     assert not node.store._open_snapshots
     assert [line for line in log_lines if line["log_level"] != "debug"] == []
@@ -183,7 +187,7 @@ def test_who_goes_away_leaves_nothing_behind(node: RestNode, log_lines: Lines) -
 
 @pytest.fixture
 def limited(loop: MemoryLoop) -> Iterator[Callable[..., RestNode]]:
-    """Makes a node with other limits."""
+    """Yield a factory for nodes with custom limits."""
     nodes: list[RestNode] = []
 
     def make(**limits: Any) -> RestNode:
@@ -195,33 +199,34 @@ def limited(loop: MemoryLoop) -> Iterator[Callable[..., RestNode]]:
         node.close()
 
 
-def test_a_reader_that_takes_nothing_is_cut_off(limited: Callable[..., RestNode], log_lines: Lines) -> None:
+def test_backup_is_aborted_when_client_stops_reading(
+    limited: Callable[..., RestNode], log_lines: Lines
+) -> None:
     node = limited(max_backup_stall_ms=50.0)
     fill(node, LARGE)
-    with asked(node) as answer:
+    with asked(node) as response:
         node.wait_for_no_connections()
         assert not node.store._open_snapshots
-        cut_off(answer)
+        cut_off(response)
     assert reasons(log_lines) == ["the client read nothing for 50ms"]
 
 
-def test_a_reader_too_slow_for_what_is_written_is_cut_off(
+def test_backup_is_aborted_when_retained_old_values_exceed_limit(
     limited: Callable[..., RestNode], log_lines: Lines
 ) -> None:
-    """Old rows are kept for it up to a bound, however long it takes."""
     node = limited(max_backup_retained_bytes=100_000)
     fill(node, LARGE)
-    with asked(node) as answer, Connection(node) as client:
+    with asked(node) as response, Connection(node) as client:
         for number in range(LARGE - 200, LARGE):
             client.request("PUT", f"/v1/kv/k{number:06d}", body=b"changed")
-        cut_off(answer)
+        cut_off(response)
     (reason,) = reasons(log_lines)
     assert "of old values are kept for it" in reason
     assert not node.store._open_snapshots
 
 
 class Watched(BackupStream):
-    """Calls ``on_piece`` before each piece."""
+    """A backup stream that calls ``on_piece`` before each chunk."""
 
     def __init__(self, machine: KvMachine, on_piece: Callable[[], object]) -> None:
         super().__init__(OWNER, BACKED_UP, machine.export())
@@ -232,45 +237,45 @@ class Watched(BackupStream):
         return super().__next__()
 
 
-def test_a_fault_on_the_way_is_no_end(
+def test_internal_error_during_backup_aborts_response_and_is_logged(
     node: RestNode, log_lines: Lines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The head is gone by then: a problem document would look like a part of the backup."""
+    """The headers are already sent, so a problem document would look like part of the backup."""
     fill(node, 3_000)
     left = [None] * 5
     monkeypatch.setattr(
         node.service, "backup", AsyncMock(return_value=Watched(node.service.machine, left.pop))
     )
-    with asked(node) as answer:
-        assert answer.status == 200
-        cut_off(answer)
+    with asked(node) as response:
+        assert response.status == 200
+        cut_off(response)
     assert [line["event"] for line in log_lines if line["log_level"] == "error"] == ["Backup failed"]
     assert node.service.metrics.errors == {"internal": 1}
     assert not node.store._open_snapshots
 
 
-def test_each_piece_has_a_pass_of_the_event_loop_of_its_own(
+def test_backup_yields_to_event_loop_between_chunks(
     loop: MemoryLoop, node: RestNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(node, 3_000)
     passes = 0
-    at = []
-    goes_on = True
+    chunk_passes = []
+    is_counting = True
 
     def count() -> None:
         nonlocal passes
         passes += 1
-        if goes_on:
+        if is_counting:
             loop.call_soon(count)
 
     monkeypatch.setattr(
         node.service,
         "backup",
-        AsyncMock(return_value=Watched(node.service.machine, lambda: at.append(passes))),
+        AsyncMock(return_value=Watched(node.service.machine, lambda: chunk_passes.append(passes))),
     )
     loop.call_soon(count)
-    with asked(node) as answer:
-        answer.read()
-    goes_on = False
-    assert len(at) > 40
-    assert all(one < other for one, other in pairwise(at))
+    with asked(node) as response:
+        response.read()
+    is_counting = False
+    assert len(chunk_passes) > 40
+    assert all(earlier < later for earlier, later in pairwise(chunk_passes))

@@ -1,4 +1,4 @@
-"""A WebSocket stays within the limits of its node, whatever its client sends or fails to read."""
+"""Tests for WebSocket limits: invalid messages, floods, slow readers, idle sockets and shutdown."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ INVALID = {
 
 
 @pytest.mark.parametrize("name", INVALID)
-def test_an_invalid_message_closes_the_socket_with_a_reason(node: RestNode, name: str) -> None:
+def test_invalid_message_closes_socket_with_1003_and_reason(node: RestNode, name: str) -> None:
     message, expected = INVALID[name]
     with Socket(node) as socket:
         socket.send_message(message)
@@ -50,14 +50,14 @@ def test_an_invalid_message_closes_the_socket_with_a_reason(node: RestNode, name
     assert "internal" not in node.service.metrics.errors
 
 
-def test_text_is_refused(node: RestNode) -> None:
+def test_text_message_closes_socket_with_1003(node: RestNode) -> None:
     with Socket(node) as socket:
         socket.protocol.send_text(b"[]")
         socket.flush()
         assert socket.closing() == (1003, "messages must be binary, in msgpack")
 
 
-def test_a_message_may_have_fragments_but_only_up_to_its_limit(node: RestNode) -> None:
+def test_fragmented_message_is_accepted_only_below_size_limit(node: RestNode) -> None:
     with Socket(node) as socket:
         first, *rest = msgspec.msgpack.encode([GET])
         socket.protocol.send_binary(bytes([first]), fin=False)
@@ -72,7 +72,9 @@ def test_a_message_may_have_fragments_but_only_up_to_its_limit(node: RestNode) -
 
 
 @pytest.mark.parametrize("kind", ["pings", "cancellations"])
-def test_a_flood_lets_other_work_run(node: RestNode, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+def test_flood_of_pings_or_cancellations_does_not_starve_event_loop(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
     received = longest = total = 0
     receive = web.WebSocketResponse.receive
 
@@ -101,11 +103,13 @@ def test_a_flood_lets_other_work_run(node: RestNode, monkeypatch: pytest.MonkeyP
     assert longest <= (64 if kind == "pings" else 4)
 
 
-def test_busy_sockets_take_turns(node: RestNode, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> None:
-    began_s: list[float] = []
+def test_calls_started_per_loop_iteration_are_capped_across_sockets(
+    node: RestNode, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start_times_s: list[float] = []
 
     async def barrier(deadline: float, *, by_lease: bool = False) -> None:
-        began_s.append(loop.time())
+        start_times_s.append(loop.time())
 
     monkeypatch.setattr(node.service, "read_barrier", barrier)
     with ExitStack() as stack:
@@ -116,10 +120,12 @@ def test_busy_sockets_take_turns(node: RestNode, loop: MemoryLoop, monkeypatch: 
         )
 
     # The virtual clock advances with each pass of the event loop.
-    assert max(Counter(began_s).values()) == 4 * 64
+    assert max(Counter(start_times_s).values()) == 4 * 64
 
 
-def test_calls_above_the_limits_need_requests(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calls_over_socket_or_node_limit_return_use_rest_status(
+    loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
     limits = replace(LIMITS, max_connections=MAX_CALLS + 1)
     with closing(RestNode(loop, limits)) as node, Socket(node) as one, Socket(node) as other:
         held = HeldBarriers(node, monkeypatch)
@@ -133,7 +139,7 @@ def test_calls_above_the_limits_need_requests(loop: MemoryLoop, monkeypatch: pyt
         assert one.call("PUT", "/v1/kv/k").status == 201
 
 
-def test_the_bodies_of_calls_count_until_they_are_answered(node: RestNode) -> None:
+def test_call_body_counts_toward_memory_budget_until_response(node: RestNode) -> None:
     with Socket(node) as socket:
         with Hold(node, node.service, "propose") as held:
             number = socket.begin("PUT", "/v1/kv/k", body=bytes(4000))
@@ -146,7 +152,7 @@ def test_the_bodies_of_calls_count_until_they_are_answered(node: RestNode) -> No
 
 
 @pytest.mark.parametrize("call", ["get", "forwarded get", "transaction"])
-def test_one_socket_cant_take_much_memory(loop: MemoryLoop, call: str) -> None:
+def test_unread_responses_of_single_socket_use_bounded_memory(loop: MemoryLoop, call: str) -> None:
     with closing(Groups(loop)) as groups, Socket(groups.home) as socket:
         owner = groups.home
         if call == "forwarded get":
@@ -165,7 +171,7 @@ def test_one_socket_cant_take_much_memory(loop: MemoryLoop, call: str) -> None:
 
 
 @pytest.mark.usefixtures("with_and_without_tls")
-def test_a_client_that_never_reads_is_ignored_and_then_disconnected(node: RestNode, loop: MemoryLoop) -> None:
+def test_client_that_never_reads_is_ignored_then_disconnected(node: RestNode, loop: MemoryLoop) -> None:
     node.store.put(b"k", bytes(4000), None)
     with Socket(node) as socket:
         for _ in range(5):
@@ -174,7 +180,7 @@ def test_a_client_that_never_reads_is_ignored_and_then_disconnected(node: RestNo
         socket.begin("PUT", "/v1/kv/ignored")
         loop.skip(LIMITS.max_stall_ms / 1000 - 5)
 
-        # The messages that may be waiting count, too.
+        # Messages that may still be queued also count toward the budget.
         (connection,) = node.connections
         assert node.budget.used_bytes > connection.unread_bytes > 0
         loop.skip(10)
@@ -182,7 +188,7 @@ def test_a_client_that_never_reads_is_ignored_and_then_disconnected(node: RestNo
 
 
 @pytest.mark.parametrize("how", ["end of the stream", "close frame"])
-def test_a_client_that_leaves_with_unread_answers_ends_its_waits(
+def test_disconnect_with_unread_responses_cancels_waiting_calls(
     node: RestNode, loop: MemoryLoop, how: str
 ) -> None:
     node.store.put(b"k", bytes(4000), None)
@@ -204,7 +210,7 @@ def test_a_client_that_leaves_with_unread_answers_ends_its_waits(
 # -- idle sockets --------------------------------------------------------------------------------------------
 
 
-def test_only_calls_keep_a_socket_open(loop: MemoryLoop) -> None:
+def test_pending_call_prevents_idle_timeout_but_ping_does_not(loop: MemoryLoop) -> None:
     with closing(RestNode(loop, replace(LIMITS, keep_alive_s=5.0))) as node, Socket(node) as socket:
         assert socket.call("POST", "/v1/locks/l", body=TTL).status == 200
         assert socket.call("POST", "/v1/locks/l?wait=20s", body=TTL).json["code"] == "lock_held"
@@ -216,7 +222,7 @@ def test_only_calls_keep_a_socket_open(loop: MemoryLoop) -> None:
         assert not node.connections
 
 
-def test_an_idle_socket_makes_room_but_one_in_use_stays(loop: MemoryLoop) -> None:
+def test_connection_limit_evicts_idle_socket_and_keeps_busy_socket(loop: MemoryLoop) -> None:
     limits = replace(LIMITS, max_connections=2)
     with closing(RestNode(loop, limits)) as node, Socket(node) as in_use, Socket(node) as idle:
         with Hold(node, node.service, "propose"):
@@ -228,7 +234,7 @@ def test_an_idle_socket_makes_room_but_one_in_use_stays(loop: MemoryLoop) -> Non
         assert in_use.answer(number).status == 201
 
 
-def test_a_call_that_arrives_just_before_an_idle_socket_is_closed_is_answered(node: RestNode) -> None:
+def test_call_racing_with_idle_close_still_succeeds(node: RestNode) -> None:
     with Socket(node) as socket:
         assert node.loop.call(node.connections[0].close_if_idle)
         with Hold(node, node.service, "propose"):
@@ -240,7 +246,7 @@ def test_a_call_that_arrives_just_before_an_idle_socket_is_closed_is_answered(no
 # -- stopping ------------------------------------------------------------------------------------------------
 
 
-def test_draining_waits_for_calls_but_not_for_idle_sockets(node: RestNode, loop: MemoryLoop) -> None:
+def test_drain_waits_for_calls_but_not_for_idle_sockets(node: RestNode, loop: MemoryLoop) -> None:
     with Socket(node) as socket, Socket(node) as idle:
         with Hold(node, node.service, "propose") as held:
             number = socket.begin("PUT", "/v1/kv/k")
@@ -255,7 +261,9 @@ def test_draining_waits_for_calls_but_not_for_idle_sockets(node: RestNode, loop:
         assert idle.is_closed()
 
 
-def test_closing_answers_each_call_with_its_outcome(node: RestNode, loop: MemoryLoop) -> None:
+def test_shutdown_reports_pending_read_as_not_applied_and_write_as_unknown(
+    node: RestNode, loop: MemoryLoop
+) -> None:
     with (
         Socket(node) as socket,
         Hold(node, node.service, "propose"),
@@ -265,7 +273,7 @@ def test_closing_answers_each_call_with_its_outcome(node: RestNode, loop: Memory
         loop.skip(0.1)
         loop.start(node.aclose()).result(0.3)
         errors = [socket.answer(number).json for number in numbers]
-    assert [(each["code"], each["outcome"]) for each in errors] == [
+    assert [(error["code"], error["outcome"]) for error in errors] == [
         ("shutting_down", "not_applied"),
         ("shutting_down", "unknown"),
     ]

@@ -1,4 +1,4 @@
-"""``POST /v1/snapshot``: let this node take a snapshot now."""
+"""Tests for ``POST /v1/snapshot``, which makes the node take a snapshot immediately."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ from tests.support.api.node import RestNode
 PATH = "/v1/snapshot"
 
 
-def test_what_it_covers(node: RestNode, client: Connection) -> None:
+def test_response_reports_snapshot_index_term_time_and_size(node: RestNode, client: Connection) -> None:
     reply = client.request("POST", PATH)
     assert (reply.status, reply.json) == (200, {"index": 7, "term": 2, "time_ms": 5, "bytes": 900})
 
 
-def test_it_may_take_as_long_as_any_request_may(node: RestNode, client: Connection) -> None:
+def test_timeout_defaults_to_maximum_and_invalid_query_is_rejected(
+    node: RestNode, client: Connection
+) -> None:
     assert client.request("POST", PATH).status == 200
     assert client.request("POST", f"{PATH}?timeout=1s").status == 200
     assert node.service.timeouts_ms == [57_000, 950]
@@ -31,11 +33,13 @@ def test_it_may_take_as_long_as_any_request_may(node: RestNode, client: Connecti
         (TimedOut("slow", outcome=Outcome.UNKNOWN), (504, "timeout", "unknown")),
     ],
 )
-def test_failures(node: RestNode, client: Connection, error: RaftkvError, told: tuple[int, str, str]) -> None:
+def test_snapshot_error_maps_to_status_code_and_outcome(
+    node: RestNode, client: Connection, error: RaftkvError, told: tuple[int, str, str]
+) -> None:
     node.service.snapshot_error = error
     reply = client.request("POST", PATH)
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == told
 
 
-def test_another_method(node: RestNode, client: Connection) -> None:
+def test_delete_method_returns_405(node: RestNode, client: Connection) -> None:
     assert client.request("DELETE", PATH).status == 405

@@ -1,4 +1,4 @@
-"""``POST /v1/cluster/leader``: leadership transfer."""
+"""Tests for leadership transfer with ``POST /v1/cluster/leader``."""
 
 from __future__ import annotations
 
@@ -16,13 +16,15 @@ PATH = "/v1/cluster/leader"
     ("body", "leader"),
     [(b'{"id": "n2"}', "n2"), (b"{}", "n3"), (b'{"id": null}', "n3"), (b"", "n3"), (None, "n3")],
 )
-def test_hands_over(node: RestNode, client: Connection, body: bytes | None, leader: str) -> None:
+def test_leadership_moves_to_requested_or_default_successor(
+    node: RestNode, client: Connection, body: bytes | None, leader: str
+) -> None:
     reply = client.request("POST", PATH, body=body)
     assert (reply.status, reply.json) == (200, {"leader": leader, "term": 7})
     assert node.service.leader == leader
 
 
-def test_the_timeout(node: RestNode, client: Connection) -> None:
+def test_transfer_gets_95_percent_of_requested_or_default_timeout(node: RestNode, client: Connection) -> None:
     assert client.request("POST", f"{PATH}?timeout=1s", body=b"{}").status == 200
     assert client.request("POST", PATH, body=b"{}").status == 200
     assert node.service.timeouts_ms == [950, 4750]
@@ -31,28 +33,30 @@ def test_the_timeout(node: RestNode, client: Connection) -> None:
 @pytest.mark.parametrize(
     "body", [b"n2", b"[]", b'"n2"', b'{"id": 2}', b'{"node": "n2"}', b'{"id": "n2", "x": 1}', b"\xff", b"{"]
 )
-def test_another_body_is_refused(node: RestNode, client: Connection, body: bytes) -> None:
+def test_invalid_body_returns_400_without_starting_transfer(
+    node: RestNode, client: Connection, body: bytes
+) -> None:
     reply = client.request("POST", PATH, body=body)
     assert (reply.status, reply.json["code"]) == (400, "bad_request")
     assert node.service.timeouts_ms == []
 
 
 @pytest.mark.parametrize("length", [4097, 10_000])
-def test_a_large_body_is_refused(node: RestNode, client: Connection, length: int) -> None:
+def test_body_over_4_kib_returns_413(node: RestNode, client: Connection, length: int) -> None:
     reply = client.request("POST", PATH, body=b" " * length)
     assert (reply.status, reply.json["code"]) == (413, "too_large")
     assert reply.json["detail"] == f"the body is {format_size(length - 4096)} over the limit of 4.0 KiB"
     assert client.request("POST", PATH, body=b" " * 4096).status == 200
 
 
-def test_a_large_body_in_chunks_is_refused(node: RestNode, client: Connection) -> None:
+def test_oversized_chunked_body_returns_413(node: RestNode, client: Connection) -> None:
     headers = [("Transfer-Encoding", "chunked")]
     client.send(b"")
     reply = client.request("POST", PATH, headers, b"1388\r\n" + b" " * 5000 + b"\r\n0\r\n\r\n")
     assert (reply.status, reply.json["code"]) == (413, "too_large")
 
 
-def test_a_body_that_does_not_come(node: RestNode, client: Connection) -> None:
+def test_incomplete_body_times_out_with_408(node: RestNode, client: Connection) -> None:
     client.send(b"POST /v1/cluster/leader?timeout=50ms HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n{")
     reply = client.reply("POST")
     assert reply.status == 408
@@ -68,7 +72,7 @@ def test_a_body_that_does_not_come(node: RestNode, client: Connection) -> None:
     ],
     ids=str,
 )
-def test_what_the_service_raises(
+def test_transfer_error_maps_to_status_detail_and_outcome(
     node: RestNode, client: Connection, error: BadRequest | NoSuccessor | TimedOut, status: int
 ) -> None:
     node.service.transfer_error = error
@@ -78,10 +82,10 @@ def test_what_the_service_raises(
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "PUT", "DELETE"])
-def test_other_methods(client: Connection, method: str) -> None:
+def test_methods_other_than_post_return_405(client: Connection, method: str) -> None:
     reply = client.request(method, PATH)
     assert (reply.status, reply.headers["allow"]) == (405, "POST")
 
 
-def test_an_unknown_parameter_is_refused(client: Connection) -> None:
+def test_unknown_query_parameter_returns_400(client: Connection) -> None:
     assert client.request("POST", f"{PATH}?to=n2", body=b"{}").status == 400

@@ -1,4 +1,4 @@
-"""Transactions and batches: requests, results and errors."""
+"""Tests for ``POST /v1/txn`` and ``POST /v1/batch``: results, validation and limits."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ def txn(client: Connection, **parts: Any) -> Any:
     return reply.json
 
 
-def test_a_transaction_is_one_revision_and_tells_of_every_operation(client: Connection) -> None:
-    answer = txn(
+def test_transaction_uses_single_revision_and_returns_result_per_operation(client: Connection) -> None:
+    response = txn(
         client,
         then=[
             {"put": {"key": "a", "value": "1", "content_type": "text/plain"}},
@@ -43,7 +43,7 @@ def test_a_transaction_is_one_revision_and_tells_of_every_operation(client: Conn
         ],
     )
     a = {"create_revision": 1, "mod_revision": 1, "version": 1, "lease": None, "content_type": "text/plain"}
-    assert answer == {
+    assert response == {
         "succeeded": True,
         "revision": 1,
         "results": [
@@ -85,53 +85,55 @@ def test_a_transaction_is_one_revision_and_tells_of_every_operation(client: Conn
         ({"key": "a", "end": "", "target": "version", "op": ">", "value": 1}, False),
     ],
 )
-def test_compares(client: Connection, compare: dict[str, Any], holds: bool) -> None:
+def test_comparison_selects_then_or_else_branch(
+    client: Connection, compare: dict[str, Any], holds: bool
+) -> None:
     for key, value in (("k", b""), ("k", b"v"), ("z", b"")):
         client.request("PUT", f"/v1/kv/{key}", body=value)
     then = [{"put": {"key": "r", "value": "then"}}]
     otherwise = [{"put": {"key": "r", "value": "else"}}]
-    answer = txn(client, **{"if": [compare], "then": then, "else": otherwise})
-    assert answer["succeeded"] is holds
+    response = txn(client, **{"if": [compare], "then": then, "else": otherwise})
+    assert response["succeeded"] is holds
     assert client.request("GET", "/v1/kv/r").body == (b"then" if holds else b"else")
 
 
-def test_what_cannot_be_done_undoes_all_of_a_transaction_and_itself_in_a_batch(client: Connection) -> None:
+def test_failed_operation_rolls_back_transaction_but_not_batch(client: Connection) -> None:
     client.request("PUT", "/v1/kv/text", body=b"no number")
     operations = [{"put": {"key": "a", "value": "1"}}, {"increment": {"key": "text"}}, {"get": {"key": "a"}}]
-    refused = post(client, "/v1/txn", {"then": operations})
-    assert (refused.status, refused.json["code"]) == (409, "not_a_number")
+    rejected = post(client, "/v1/txn", {"then": operations})
+    assert (rejected.status, rejected.json["code"]) == (409, "not_a_number")
     assert client.request("GET", "/v1/kv/a").status == 404
 
     reply = post(client, "/v1/batch", {"ops": operations})
     assert (reply.status, reply.json["revision"]) == (200, 2)
-    done, failed, found = reply.json["results"]
-    assert done == {"put": {"revision": 2, "version": 1, "created": True}}
-    assert failed["error"]["code"] == "not_a_number"
-    assert found["get"]["item"]["value"] == "1"
+    put_result, increment_result, get_result = reply.json["results"]
+    assert put_result == {"put": {"revision": 2, "version": 1, "created": True}}
+    assert increment_result["error"]["code"] == "not_a_number"
+    assert get_result["get"]["item"]["value"] == "1"
 
 
-def test_a_batch_takes_a_revision_for_each_operation_that_changes_something(client: Connection) -> None:
+def test_batch_uses_new_revision_for_each_operation_that_changes_data(client: Connection) -> None:
     puts: list[Any] = [{"put": {"key": f"k{number}", "value": ""}} for number in range(3)]
     operations = [*puts, {"delete": {"key": "none"}}, {"txn": {"then": puts}}, {"delete": {"prefix": "k"}}]
-    answer = post(client, "/v1/batch", {"ops": operations}).json
-    assert [each["put"]["revision"] for each in answer["results"][:3]] == [1, 2, 3]
-    assert answer["results"][4]["txn"]["succeeded"] is True
-    assert answer["results"][5] == {"delete": {"deleted": 3}}
-    assert answer["revision"] == 5
+    response = post(client, "/v1/batch", {"ops": operations}).json
+    assert [result["put"]["revision"] for result in response["results"][:3]] == [1, 2, 3]
+    assert response["results"][4]["txn"]["succeeded"] is True
+    assert response["results"][5] == {"delete": {"deleted": 3}}
+    assert response["revision"] == 5
 
 
-def test_a_lease_and_a_time_to_live(client: Connection) -> None:
-    answer = txn(client, then=[{"put": {"key": "a", "value": "", "ttl": "30s"}}])
-    lease = answer["results"][0]["put"]["lease"]
+def test_put_with_ttl_grants_reusable_lease_and_unknown_lease_returns_404(client: Connection) -> None:
+    response = txn(client, then=[{"put": {"key": "a", "value": "", "ttl": "30s"}}])
+    lease = response["results"][0]["put"]["lease"]
     assert lease > 0
     txn(client, then=[{"put": {"key": "b", "value": "", "lease": lease}}])
     assert client.request("GET", "/v1/kv/b?format=json").json["lease"] == lease
     assert client.request("GET", "/v1/kv/b").headers["raftkv-lease"] == str(lease)
-    refused = post(client, "/v1/txn", {"then": [{"put": {"key": "b", "value": "", "lease": lease + 1}}]})
-    assert (refused.status, refused.json["code"]) == (404, "no_such_lease")
+    rejected = post(client, "/v1/txn", {"then": [{"put": {"key": "b", "value": "", "lease": lease + 1}}]})
+    assert (rejected.status, rejected.json["code"]) == (404, "no_such_lease")
 
 
-def test_in_msgpack_bytes_are_bytes(client: Connection) -> None:
+def test_msgpack_carries_binary_keys_and_values_without_base64(client: Connection) -> None:
     packed = [("Content-Type", "application/msgpack")]
     body = msgpack.packb({"ops": [{"put": {"key": b"\xff", "value": b"\xfe"}}, {"get": {"key": b"\xff"}}]})
     reply = client.request("POST", "/v1/batch", packed, body)
@@ -144,8 +146,8 @@ def test_in_msgpack_bytes_are_bytes(client: Connection) -> None:
     accept = [("Accept", "application/msgpack")]
     assert msgpack.unpackb(client.request("GET", "/v1/kv", accept).body)["items"][0]["key"] == b"\xff"
     assert msgpack.unpackb(client.request("GET", "/v1/kv/%FF", accept).body)["value"] == b"\xfe"
-    refused = client.request("POST", "/v1/txn", [*packed, *accept], b"\xc1")
-    assert (refused.status, refused.headers["content-type"]) == (400, "application/problem+json")
+    rejected = client.request("POST", "/v1/txn", [*packed, *accept], b"\xc1")
+    assert (rejected.status, rejected.headers["content-type"]) == (400, "application/problem+json")
 
 
 PUT = {"put": {"key": "k", "value": ""}}
@@ -196,7 +198,9 @@ for _ in range(9):
         DEEP,
     ],
 )
-def test_what_says_nothing_clear_is_refused(node: RestNode, client: Connection, document: Any) -> None:
+def test_invalid_transaction_returns_400_and_is_not_proposed(
+    node: RestNode, client: Connection, document: Any
+) -> None:
     reply = post(client, "/v1/txn", document)
     assert (reply.status, reply.json["code"]) == (400, "bad_request")
     assert node.service.commands == []
@@ -209,20 +213,22 @@ def test_what_says_nothing_clear_is_refused(node: RestNode, client: Connection, 
     "body", [b"", b"{", b"\xff", b'{"then": [{"put": {"key": "\\ud800", "value": ""}}]}']
 )
 @pytest.mark.parametrize("path", ["/v1/txn", "/v1/batch", "/v1/compact"])
-def test_what_is_no_document_is_refused(client: Connection, path: str, body: bytes) -> None:
+def test_empty_or_malformed_json_body_returns_400(client: Connection, path: str, body: bytes) -> None:
     assert client.request("POST", path, body=body).status == 400
 
 
 @pytest.mark.parametrize("path", ["/v1/txn", "/v1/batch"])
-def test_what_is_as_deep_as_can_be_is_done(node: RestNode, client: Connection, path: str) -> None:
+def test_nesting_depth_8_is_accepted_and_depth_9_is_rejected(
+    node: RestNode, client: Connection, path: str
+) -> None:
     document: dict[str, Any] = {"then": [{"put": {"key": "deep", "value": "x"}}]}
     for _ in range(7):
         document = {"then": [{"txn": document}]}
-    whole = document
+    at_limit = document
     deeper = {"then": [{"txn": document}]}
     if path == "/v1/batch":
-        whole, deeper = ({"ops": [{"txn": each}]} for each in (whole, deeper))
-    assert post(client, path, whole).status == 200
+        at_limit, deeper = ({"ops": [{"txn": nested}]} for nested in (at_limit, deeper))
+    assert post(client, path, at_limit).status == 200
     assert client.request("GET", "/v1/kv/deep").body == b"x"
     proposed = len(node.service.commands)
     reply = post(client, path, deeper)
@@ -231,23 +237,23 @@ def test_what_is_as_deep_as_can_be_is_done(node: RestNode, client: Connection, p
     assert len(node.service.commands) == proposed
 
 
-def test_what_it_puts_and_deletes_has_no_revision_that_another_will_have(client: Connection) -> None:
-    gone = [{"put": {"key": "a", "value": "1"}}, {"delete": {"key": "a"}}]
-    answer = txn(client, then=gone)
-    assert answer["results"] == [
+def test_put_undone_by_delete_reports_revision_0_unless_other_keys_change(client: Connection) -> None:
+    put_then_delete = [{"put": {"key": "a", "value": "1"}}, {"delete": {"key": "a"}}]
+    response = txn(client, then=put_then_delete)
+    assert response["results"] == [
         {"put": {"revision": 0, "version": 1, "created": True}},
         {"delete": {"deleted": 1}},
     ]
-    answer = txn(client, then=[{"txn": {"then": gone}}, PUT])
-    assert answer["revision"] == answer["results"][0]["txn"]["results"][0]["put"]["revision"] == 1
+    response = txn(client, then=[{"txn": {"then": put_then_delete}}, PUT])
+    assert response["revision"] == response["results"][0]["txn"]["results"][0]["put"]["revision"] == 1
 
 
-def test_null_is_not_taken_for_a_range_without_an_end(client: Connection) -> None:
+def test_null_range_end_is_rejected(client: Connection) -> None:
     reply = post(client, "/v1/txn", {"then": [{"delete": {"start": "a", "end": None}}]})
     assert (reply.status, reply.json["detail"]) == (400, "end can't be null: give text, or leave it out")
 
 
-def test_a_document_as_a_value_must_be_a_string(client: Connection) -> None:
+def test_json_object_as_value_is_rejected_with_hint_to_send_string(client: Connection) -> None:
     reply = post(client, "/v1/txn", {"then": [{"put": {"key": "a", "value": {"to": "ada"}}}]})
     assert (reply.status, reply.json["detail"]) == (
         400,
@@ -255,7 +261,7 @@ def test_a_document_as_a_value_must_be_a_string(client: Connection) -> None:
     )
 
 
-def test_an_end_that_no_key_is_before_is_a_mistake(client: Connection) -> None:
+def test_empty_range_end_is_rejected_for_get_delete_and_watch(client: Connection) -> None:
     for document in ({"get": {"start": "a", "end": ""}}, {"delete": {"start": "a", "end_base64": ""}}):
         reply = post(client, "/v1/txn", {"then": [document]})
         assert (reply.status, reply.json["code"]) == (400, "bad_request")
@@ -265,7 +271,7 @@ def test_an_end_that_no_key_is_before_is_a_mistake(client: Connection) -> None:
         assert "leave it out" in reply.json["detail"]
 
 
-def test_limits(loop: MemoryLoop) -> None:
+def test_too_many_operations_or_oversized_key_or_value_returns_413(loop: MemoryLoop) -> None:
     node = RestNode(loop, replace(LIMITS, max_txn_operations=50, max_read_items=200, max_batch_operations=70))
     compare = {"key": "k", "value": ""}
     get = {"get": {"key": "k"}}
@@ -287,14 +293,14 @@ def test_limits(loop: MemoryLoop) -> None:
         node.close()
 
 
-def test_items_that_are_asked_for_have_a_bound_in_all(client: Connection) -> None:
+def test_batch_requesting_too_many_items_in_total_returns_413(client: Connection) -> None:
     ranges = [{"get": {"prefix": "", "limit": 1000}}]
     assert post(client, "/v1/batch", {"ops": ranges * 2}).status == 200
     assert post(client, "/v1/batch", {"ops": ranges * 3}).status == 413
 
 
-def test_an_empty_body_is_answered_with_the_fields(client: Connection) -> None:
+def test_error_for_empty_body_lists_required_fields(client: Connection) -> None:
     for path, field in (("/v1/txn", "then"), ("/v1/batch", "ops"), ("/v1/locks/x", "ttl")):
-        answer = client.request("POST", path)
-        assert answer.status == 400
-        assert field in re.split("[ ,;]+", answer.json["detail"].partition("Required fields: ")[2])
+        reply = client.request("POST", path)
+        assert reply.status == 400
+        assert field in re.split("[ ,;]+", reply.json["detail"].partition("Required fields: ")[2])

@@ -1,4 +1,4 @@
-"""Limits of a user: requests per second, connections and watches."""
+"""Tests for per-user limits on request rate, connections and watches."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def limit(node: RestNode, user: str, **limits: int) -> None:
     node.run(accounts.put_user(user, roles=None, password_hash=None, limits=limits, deadline=inf))
 
 
-def test_requests_are_allowed_at_a_rate() -> None:
+def test_limiter_allows_burst_then_refills_at_configured_rate() -> None:
     usage = UsageLimiter()
     usage.limits = UserLimits(requests_per_s=8)
     for now_s, allowed in ((5.0, 8), (5.125, 1), (5.1875, 0), (5.25, 1), (60.0, 8)):
@@ -45,8 +45,9 @@ def test_requests_are_allowed_at_a_rate() -> None:
         assert caught.value.retry_after_ms in (62, 125)
 
 
-def test_a_user_with_too_many_requests(node: RestNode, accounts: Accounts) -> None:
-    """... doesn't disturb others, on neither path."""
+def test_user_over_rate_limit_gets_429_without_affecting_other_users(
+    node: RestNode, accounts: Accounts
+) -> None:
     limit(node, "reader", requests_per_s=1)
     with Connection(node) as client:
         statuses = [client.request("GET", "/v1/kv/k", accounts.headers["reader"]).status for _ in range(20)]
@@ -59,8 +60,7 @@ def test_a_user_with_too_many_requests(node: RestNode, accounts: Accounts) -> No
         assert client.request("GET", "/v1/kv/k", accounts.headers["reader"]).status == 200
 
 
-def test_a_request_counts_once(node: RestNode, accounts: Accounts) -> None:
-    """... also if it is rejected."""
+def test_accepted_and_invalid_requests_are_not_double_counted(node: RestNode, accounts: Accounts) -> None:
     limit(node, "writer", requests_per_s=3)
     writer = accounts.headers["writer"]
     with Connection(node) as client:
@@ -69,7 +69,9 @@ def test_a_request_counts_once(node: RestNode, accounts: Accounts) -> None:
         assert client.request("PUT", "/v1/kv/k", writer, b"v").status == 200
 
 
-def test_connections_count_while_they_last(node: RestNode, accounts: Accounts) -> None:
+def test_connection_counts_toward_limit_until_closed_or_used_by_another_user(
+    node: RestNode, accounts: Accounts
+) -> None:
     limit(node, "reader", connections=2)
     reader = accounts.headers["reader"]
     watcher = accounts.headers["watcher"]
@@ -84,12 +86,12 @@ def test_connections_count_while_they_last(node: RestNode, accounts: Accounts) -
         node.wait(lambda: len(usage._connections) == 1)
         assert third.request("GET", "/v1/kv/k", reader).status == 200
         limit(node, "watcher", connections=5)
-        assert first.request("GET", "/v1/kv/k", watcher).status == 200  # it belongs to another user now
+        assert first.request("GET", "/v1/kv/k", watcher).status == 200  # now counts for "watcher"
         with Connection(node) as fourth:
             assert fourth.request("GET", "/v1/kv/k", reader).status == 200
 
 
-def test_watches_count_while_they_last(node: RestNode, accounts: Accounts) -> None:
+def test_watch_counts_toward_user_limit_until_closed(node: RestNode, accounts: Accounts) -> None:
     limit(node, "watcher", watches=1)
     watcher = accounts.headers["watcher"]
     stream = Stream(node, "?key=k", watcher)

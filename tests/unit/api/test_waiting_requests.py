@@ -1,4 +1,4 @@
-"""A request that waits for the cluster: what comes after it on its connection, and what ends it."""
+"""Tests for requests that wait for the cluster: pipelining, backpressure, errors and idle timeouts."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.virtual_time import MemoryLoop, stand_still
 
 
 def prepare(node: RestNode) -> None:
-    """Keys of every kind: as it is, empty, with a type, with a lease."""
+    """Put a plain key, an empty value, a value with a content type, and a leased key."""
     service = node.service
     for command in (
         encode_put(b"a/b;c=1", b"value"),
@@ -30,8 +30,8 @@ def prepare(node: RestNode) -> None:
         node.run(service.propose(command))
 
 
-def test_a_body_that_makes_aiohttp_pause_reading_arrives_completely(loop: MemoryLoop) -> None:
-    """Its reader pauses the connection, and must have it resumed."""
+def test_large_body_is_fully_received_despite_flow_control(loop: MemoryLoop) -> None:
+    """aiohttp's stream reader pauses the connection, which must then be resumed."""
     node = RestNode(loop, replace(LIMITS, max_value_bytes=4 << 20, max_request_bytes=5 << 20))
     try:
         with Connection(node) as client:
@@ -42,7 +42,7 @@ def test_a_body_that_makes_aiohttp_pause_reading_arrives_completely(loop: Memory
         node.close()
 
 
-def test_a_node_over_its_quota_refuses(node: RestNode) -> None:
+def test_put_over_storage_quota_returns_507(node: RestNode) -> None:
     node.service.database.quota.limit_bytes = 10
     with Connection(node) as client:
         assert client.request("PUT", "/v1/kv/a", (), b"x" * 100).status == 507
@@ -54,15 +54,15 @@ def held(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> HeldBarriers:
     return HeldBarriers(node, monkeypatch)
 
 
-def test_no_answer_overtakes_another(node: RestNode, held: HeldBarriers) -> None:
-    """What is sent while a request waits is answered after it, in its order."""
+def test_pipelined_responses_do_not_overtake_waiting_request(node: RestNode, held: HeldBarriers) -> None:
     with Connection(node) as client:
         client.send(request_bytes("GET", "/v1/kv/text"))
         held.wait_for(1)
         client.send(request_bytes("GET", "/v1/kv/empty?consistency=stale") * 2)
         client.send(request_bytes("GET", "/livez"))
         with Connection(node) as another:
-            assert another.request("GET", "/livez").status == 200  # it had time for the others, too
+            # lets the pipelined requests arrive
+            assert another.request("GET", "/livez").status == 200
         held.release(0)
         assert [client.reply().body for _ in range(3)] == [b"hello\r\n", b"", b""]
         assert client.reply().status == 200
@@ -77,7 +77,7 @@ def test_no_answer_overtakes_another(node: RestNode, held: HeldBarriers) -> None
     ],
     ids=["requests", "headers", "body"],
 )
-def test_little_is_read_ahead_of_a_request_that_waits(
+def test_read_ahead_pauses_behind_waiting_request_and_then_resumes(
     node: RestNode, held: HeldBarriers, ahead: bytes, statuses: list[int]
 ) -> None:
     """aiohttp alone would read all of this, and much more."""
@@ -114,7 +114,7 @@ def test_reading_stays_paused_while_pipelined_requests_wait(
     ],
     ids=["REST", "etcd"],
 )
-def test_pipelined_requests_with_bodies_let_no_more_through(
+def test_read_ahead_stays_bounded_for_pipelined_requests_with_bodies(
     node: RestNode, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch, first: bytes, is_busy: bool
 ) -> None:
     propose = node.service.propose
@@ -136,7 +136,7 @@ def test_pipelined_requests_with_bodies_let_no_more_through(
     monkeypatch.setattr(
         ServerConnection,
         "data_received",
-        lambda own, data: (received.append(len(data)), data_received(own, data)),
+        lambda connection, data: (received.append(len(data)), data_received(connection, data)),
     )
     loop.sockets.window_bytes = 200_000
     large = request_bytes("PUT", "/v1/kv/b", body=bytes(200_000))
@@ -148,14 +148,14 @@ def test_pipelined_requests_with_bodies_let_no_more_through(
     loop.call(transport.abort)
 
 
-def test_several_at_once_are_answered_in_order(node: RestNode, client: Connection) -> None:
+def test_requests_sent_together_get_responses_in_order(node: RestNode, client: Connection) -> None:
     prepare(node)
     targets = ["text", "empty", "leased", "absent", "text"]
     client.send(b"".join(request_bytes("GET", f"/v1/kv/{target}") for target in targets))
     assert [client.reply().status for _ in targets] == [200, 200, 200, 404, 200]
 
 
-def test_a_read_that_comes_later_waits_for_a_barrier_of_its_own(node: RestNode, held: HeldBarriers) -> None:
+def test_later_read_waits_for_separate_read_barrier(node: RestNode, held: HeldBarriers) -> None:
     with Connection(node) as early, Connection(node) as late:
         early.send(request_bytes("GET", "/v1/kv/text"))
         held.wait_for(1)
@@ -168,7 +168,7 @@ def test_a_read_that_comes_later_waits_for_a_barrier_of_its_own(node: RestNode, 
         assert early.reply().body == b"new"
 
 
-def test_a_request_whose_client_has_left_ends_quietly(
+def test_request_of_disconnected_client_finishes_without_warning(
     node: RestNode,
     held: HeldBarriers,
     log_lines: list[MutableMapping[str, Any]],
@@ -179,8 +179,8 @@ def test_a_request_whose_client_has_left_ends_quietly(
         held.wait_for(1)
     held.release(0)
     node.wait_for_no_connections()
-    traffic = node._server.request_metrics
-    node.wait(lambda: traffic.started_count == traffic.finished_count == 1)
+    metrics = node._server.request_metrics
+    node.wait(lambda: metrics.started_count == metrics.finished_count == 1)
     assert [line for line in log_lines if line["log_level"] != "debug"] == []
     assert caplog.records == [], "the event loop complains"
 
@@ -193,20 +193,20 @@ def test_a_request_whose_client_has_left_ends_quietly(
     ],
     ids=str,
 )
-def test_a_service_that_refuses_at_once(
+def test_synchronous_service_error_is_returned_and_connection_stays_usable(
     node: RestNode, monkeypatch: pytest.MonkeyPatch, error: Exception, status: int, code: str
 ) -> None:
-    def refuse(*_: Any, **__: Any) -> Any:
+    def fail(*_: Any, **__: Any) -> Any:
         raise error
 
-    monkeypatch.setattr(node.service, "read_barrier", refuse)
+    monkeypatch.setattr(node.service, "read_barrier", fail)
     with Connection(node) as client:
         reply = client.request("GET", "/v1/kv/a")
         assert (reply.status, reply.json["code"]) == (status, code)
         assert client.request("GET", "/livez").status == 200
 
 
-def test_a_connection_in_use_is_not_idle(node: RestNode, loop: MemoryLoop) -> None:
+def test_each_request_resets_idle_timeout(node: RestNode, loop: MemoryLoop) -> None:
     with Connection(node) as client:
         for _ in range(4):
             assert client.request("GET", "/v1/kv/a").status == 404
@@ -216,7 +216,7 @@ def test_a_connection_in_use_is_not_idle(node: RestNode, loop: MemoryLoop) -> No
         assert client.is_closed()
 
 
-def test_a_connection_whose_request_waits_is_not_idle(
+def test_idle_timeout_does_not_close_connection_with_waiting_request(
     node: RestNode, loop: MemoryLoop, held: HeldBarriers
 ) -> None:
     with Connection(node) as client:

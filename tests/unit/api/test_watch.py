@@ -1,4 +1,4 @@
-"""``GET /v1/watch``: events, formats, and resuming."""
+"""Tests for ``GET /v1/watch``: events, formats, resuming and limits."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ Watch = Callable[..., Stream]
 
 @pytest.fixture
 def watch(node: RestNode) -> Iterator[Watch]:
-    """Opens streams, with the machine at its second level."""
+    """Yield a function that opens watch streams, and close the streams afterwards."""
     with Connection(node) as client:
         assert client.request("GET", "/v1/kv/none?wait=1ms").status == 304
     streams: list[Stream] = []
 
-    def begin(query: str = "?prefix=", headers: Headers = ()) -> Stream:
+    def open_stream(query: str = "?prefix=", headers: Headers = ()) -> Stream:
         streams.append(Stream(node, query, headers))
         return streams[-1]
 
-    yield begin
+    yield open_stream
     for stream in streams:
         stream.close()
 
@@ -47,7 +47,7 @@ def names(events: list[dict[str, Any]]) -> list[tuple[str, str | None, str]]:
     return [(event["event"], event["id"], event.get("key", "")) for event in events]
 
 
-def test_a_change_comes_as_it_happens(client: Connection, watch: Watch) -> None:
+def test_watch_streams_puts_and_deletes_as_server_sent_events(client: Connection, watch: Watch) -> None:
     stream = watch()
     assert stream.status == 200
     assert stream.headers["content-type"] == "text/event-stream; charset=utf-8"
@@ -63,7 +63,7 @@ def test_a_change_comes_as_it_happens(client: Connection, watch: Watch) -> None:
     assert stream.event() == {"event": "delete", "id": "2", "revision": 2, "key": "a"}
 
 
-def test_what_was_there_before(client: Connection, watch: Watch) -> None:
+def test_prev_option_adds_previous_item_to_events(client: Connection, watch: Watch) -> None:
     stream = watch("?key=a&prev=true")
     stream.event()
     put(client, "a", "x")
@@ -86,8 +86,9 @@ def test_what_was_there_before(client: Connection, watch: Watch) -> None:
         ("?end=ab", ["a"]),
     ],
 )
-def test_only_what_is_watched(client: Connection, watch: Watch, query: str, keys: list[str]) -> None:
-    """Live, and from the past."""
+def test_live_and_replayed_events_are_filtered_by_key_prefix_or_range(
+    client: Connection, watch: Watch, query: str, keys: list[str]
+) -> None:
     live = watch(query)
     live.event()
     revisions = {key: put(client, key) for key in ("b", "abc", "ab", "a")}
@@ -95,13 +96,13 @@ def test_only_what_is_watched(client: Connection, watch: Watch, query: str, keys
     past = watch(f"{query}&from=1")
     past.event()
     for stream in (live, past):
-        found: list[str] = []
-        while len(found) < len(keys):
-            found += [event["key"] for event in stream.events()]
-        assert found == order
+        received_keys: list[str] = []
+        while len(received_keys) < len(keys):
+            received_keys += [event["key"] for event in stream.events()]
+        assert received_keys == order
 
 
-def test_lines_of_json(client: Connection, watch: Watch) -> None:
+def test_watch_streams_ndjson_when_accept_header_requests_ndjson(client: Connection, watch: Watch) -> None:
     stream = watch("?key=a", [("Accept", "application/x-ndjson")])
     assert stream.headers["content-type"] == "application/x-ndjson"
     assert json.loads(stream.chunk()) == {"event": "progress", "id": "0", "revision": 0}
@@ -111,7 +112,7 @@ def test_lines_of_json(client: Connection, watch: Watch) -> None:
     assert json.loads(line)["event"] == "put"
 
 
-def test_bytes_that_are_no_text(client: Connection, watch: Watch) -> None:
+def test_binary_key_and_value_are_base64_encoded(client: Connection, watch: Watch) -> None:
     stream = watch("?key=%ff")
     stream.event()
     client.request("PUT", "/v1/kv/%FF", body=b"\x00\xff")
@@ -125,7 +126,9 @@ def transact(node: RestNode, loop: MemoryLoop, *keys: str) -> None:
     loop.run(node.service.propose(encode_txn([], puts, [])))
 
 
-def test_a_revision_comes_in_one_piece(node: RestNode, loop: MemoryLoop, watch: Watch) -> None:
+def test_events_of_same_revision_arrive_in_single_chunk(
+    node: RestNode, loop: MemoryLoop, watch: Watch
+) -> None:
     stream = watch("?prefix=k")
     stream.event()
     transact(node, loop, "k1", "other", "k2", "k3")
@@ -137,10 +140,10 @@ def test_a_revision_comes_in_one_piece(node: RestNode, loop: MemoryLoop, watch: 
     ("after", "rest"),
     [("0", ["k1", "k2", "k3", "k4"]), ("1.1", ["k2", "k3", "k4"]), ("1.2", ["k3", "k4"]), ("1", ["k4"])],
 )
-def test_going_on_after_any_event(
+def test_last_event_id_resumes_without_gaps_or_duplicates(
     node: RestNode, loop: MemoryLoop, watch: Watch, after: str, rest: list[str]
 ) -> None:
-    """Nothing is lost or doubled. The header counts, whatever the query says."""
+    """The header takes precedence over the ``from`` parameter."""
     watch()
     transact(node, loop, "k1", "other", "k2", "k3")
     transact(node, loop, "k4")
@@ -152,10 +155,10 @@ def test_going_on_after_any_event(
     assert [event["id"] for event in events][-2:] == ["1", "2"][-len(rest) :]
 
 
-def test_going_on_within_a_revision_that_this_node_has_not_seen(
+def test_watch_resumes_within_revision_that_node_has_not_applied_yet(
     node: RestNode, loop: MemoryLoop, watch: Watch
 ) -> None:
-    """As where another node, which was ahead, died in the middle of it."""
+    """This happens when a node that was further ahead crashes while sending the revision."""
     stream = watch("?prefix=k", [("Last-Event-ID", "1.2")])
     assert stream.event() == {"event": "progress", "id": "1.2", "revision": 0}
     loop.call_soon(node.service.hub.wake_all_with_heartbeat)
@@ -164,7 +167,7 @@ def test_going_on_within_a_revision_that_this_node_has_not_seen(
     assert names(stream.events()) == [("put", "1", "k3")]
 
 
-def test_from_a_revision_to_come(client: Connection, watch: Watch) -> None:
+def test_watch_from_future_revision_skips_earlier_changes(client: Connection, watch: Watch) -> None:
     stream = watch("?prefix=&from=3")
     assert stream.event() == {"event": "progress", "id": "2", "revision": 2}
     for key in ("a", "b", "c"):
@@ -172,23 +175,22 @@ def test_from_a_revision_to_come(client: Connection, watch: Watch) -> None:
     assert names(stream.events()) == [("put", "3", "c")]
 
 
-def test_much_comes_in_whole_revisions(client: Connection, watch: Watch) -> None:
-    """More than is pulled at a time."""
+def test_large_backlog_arrives_in_order_across_multiple_chunks(client: Connection, watch: Watch) -> None:
     watch()
     for number in range(40):
         put(client, f"k{number}", "x" * 4000)
     stream = watch("?prefix=&from=1")
     stream.event()
-    found: list[str | None] = []
-    pieces = 0
-    while len(found) < 40:
-        found += [event["id"] for event in stream.events()]
-        pieces += 1
-    assert found == [str(number + 1) for number in range(40)]
-    assert pieces > 1
+    event_ids: list[str | None] = []
+    chunk_count = 0
+    while len(event_ids) < 40:
+        event_ids += [event["id"] for event in stream.events()]
+        chunk_count += 1
+    assert event_ids == [str(number + 1) for number in range(40)]
+    assert chunk_count > 1
 
 
-def test_what_is_compacted_is_gone(
+def test_watch_from_compacted_revision_returns_410_with_oldest_revision(
     node: RestNode, client: Connection, loop: MemoryLoop, watch: Watch
 ) -> None:
     watch()
@@ -203,20 +205,21 @@ def test_what_is_compacted_is_gone(
     assert stream.event()["key"] == "c"
 
 
-def test_compacted_under_way(node: RestNode, client: Connection, loop: MemoryLoop, watch: Watch) -> None:
-    """Who comes too late for what is next is told, and sent away; who needs nothing goes on."""
+def test_compaction_ends_only_watches_with_undelivered_changes(
+    node: RestNode, client: Connection, loop: MemoryLoop, watch: Watch
+) -> None:
     late = watch("?key=a")
     idle = watch("?key=b")
     late.event(), idle.event()
 
-    async def forget() -> None:
+    async def put_and_compact() -> None:
         node.store.put(b"a", b"v", None)
         node.service.hub.poll_changes()
         history = node.store.history
         assert isinstance(history, ChangeHistory)
         history.compact(1)
 
-    loop.run(forget())
+    loop.run(put_and_compact())
     last = late.event()
     assert (last["event"], last["id"], last["oldest"]) == ("compacted", None, 2)
     assert late.chunk() == b""
@@ -225,7 +228,7 @@ def test_compacted_under_way(node: RestNode, client: Connection, loop: MemoryLoo
     assert idle.event()["id"] == "2"
 
 
-def test_a_beat_says_how_far_it_is(
+def test_heartbeat_sends_progress_event_with_current_revision(
     node: RestNode, client: Connection, loop: MemoryLoop, watch: Watch
 ) -> None:
     stream = watch("?key=a")
@@ -233,30 +236,30 @@ def test_a_beat_says_how_far_it_is(
     put(client, "b")
     node.wait(lambda: node.service.hub.revision == 1)
 
-    async def beat() -> None:
+    async def send_heartbeat() -> None:
         node.service.hub.wake_all_with_heartbeat()
 
-    loop.run(beat())
+    loop.run(send_heartbeat())
     assert stream.event() == {"event": "progress", "id": "1", "revision": 1}
 
 
 @pytest.mark.parametrize(
     ("leader", "reason"), [(None, "has no connection to a leader"), ("n2", "is behind the others")]
 )
-def test_on_a_stale_node_it_ends(
+def test_stale_node_ends_watch_unless_stale_consistency_is_requested(
     node: RestNode, loop: MemoryLoop, watch: Watch, leader: NodeId | None, reason: str
 ) -> None:
-    """A node that is cut off or paused has nothing to tell; who takes what is stale stays."""
+    """A partitioned or paused node receives no changes, so its watches would stay silent."""
     stream = watch("?key=a")
     stale = watch("?key=a&consistency=stale")
     stream.event(), stale.event()
     node.service.staleness = 10_001.0
     node.service.leader = leader
 
-    async def beat() -> None:
+    async def send_heartbeat() -> None:
         node.service.hub.wake_all_with_heartbeat()
 
-    loop.run(beat())
+    loop.run(send_heartbeat())
     assert stream.event() == {
         "event": "progress",
         "id": "0",
@@ -267,7 +270,9 @@ def test_on_a_stale_node_it_ends(
     assert stale.event() == {"event": "progress", "id": "0", "revision": 0}
 
 
-def test_a_node_that_stops_says_where_to_go_on(node: RestNode, client: Connection, watch: Watch) -> None:
+def test_drain_ends_watch_with_resume_id_and_rejects_new_watches(
+    node: RestNode, client: Connection, watch: Watch
+) -> None:
     stream = watch("?key=a")
     stream.event()
     put(client, "b")
@@ -282,7 +287,7 @@ def test_a_node_that_stops_says_where_to_go_on(node: RestNode, client: Connectio
     assert again.status == 503
 
 
-def test_who_is_gone_is_forgotten(node: RestNode, watch: Watch) -> None:
+def test_client_disconnect_unregisters_watch(node: RestNode, watch: Watch) -> None:
     stream = watch("?key=a")
     stream.event()
     assert len(node.service.hub) == 1
@@ -290,7 +295,7 @@ def test_who_is_gone_is_forgotten(node: RestNode, watch: Watch) -> None:
     node.wait(lambda: not len(node.service.hub))
 
 
-def test_only_so_many(loop: MemoryLoop) -> None:
+def test_watches_and_long_polls_over_max_watches_get_429(loop: MemoryLoop) -> None:
     node = RestNode(loop, replace(LIMITS, max_watches=1))
     with Connection(node) as client:
         client.request("GET", "/v1/kv/none?wait=1ms")
@@ -305,8 +310,7 @@ def test_only_so_many(loop: MemoryLoop) -> None:
     node.close()
 
 
-def test_who_takes_nothing_is_cut_off(loop: MemoryLoop) -> None:
-    """And all that waits for it meanwhile is one piece."""
+def test_watch_is_dropped_after_stall_timeout_when_client_stops_reading(loop: MemoryLoop) -> None:
     node = RestNode(loop, replace(LIMITS, max_watch_stall_ms=10_000.0))
     with Connection(node) as client:
         client.request("GET", "/v1/kv/none?wait=1ms")
@@ -323,14 +327,14 @@ def test_who_takes_nothing_is_cut_off(loop: MemoryLoop) -> None:
     node.close()
 
 
-def test_a_mistake_cuts_it_off(
+def test_internal_error_aborts_stream_and_is_logged(
     node: RestNode,
     loop: MemoryLoop,
     watch: Watch,
     monkeypatch: pytest.MonkeyPatch,
     log_lines: list[MutableMapping[str, Any]],
 ) -> None:
-    """Where nothing more can be said: never an end that looks like a good one."""
+    """An error response is no longer possible, and the stream must not appear to end normally."""
     stream = watch("?key=a")
     stream.event()
     monkeypatch.setattr("raftkv.api.rest.watch.KeyValueItem", None)
@@ -356,22 +360,22 @@ def test_a_mistake_cuts_it_off(
         "?key=a&wait=1s",
     ],
 )
-def test_a_wrong_query(client: Connection, query: str) -> None:
+def test_invalid_watch_query_returns_400(client: Connection, query: str) -> None:
     reply = client.request("GET", f"/v1/watch{query}")
     assert (reply.status, reply.json["code"]) == (400, "bad_request")
 
 
-def test_a_long_key(client: Connection) -> None:
+def test_oversized_watch_key_returns_413(client: Connection) -> None:
     assert client.request("GET", f"/v1/watch?key={'k' * 65}").status == 413
 
 
 @pytest.mark.parametrize("event_id", ["x", "-1", "1.", "1.0", "1.2.3", "0.1", ".1", "1" * 19])
-def test_a_wrong_last_event_id(client: Connection, event_id: str) -> None:
+def test_malformed_last_event_id_returns_400(client: Connection, event_id: str) -> None:
     reply = client.request("GET", "/v1/watch?key=a", [("Last-Event-ID", event_id)])
     assert (reply.status, reply.json["code"]) == (400, "bad_request")
 
 
-def test_the_stores_own_keys_are_not_shown(node: RestNode, loop: MemoryLoop, watch: Watch) -> None:
+def test_range_watches_omit_internal_keys(node: RestNode, loop: MemoryLoop, watch: Watch) -> None:
     streams = [watch("?prefix="), watch("?start="), watch("?end=b")]
     for stream in streams:
         stream.event()
@@ -380,16 +384,16 @@ def test_the_stores_own_keys_are_not_shown(node: RestNode, loop: MemoryLoop, wat
         assert names(stream.events()) == [("put", "1", "a")]
 
 
-def test_an_event_is_encoded_once_for_all_watchers(
+def test_event_is_encoded_once_for_all_watchers_with_same_options(
     node: RestNode, client: Connection, watch: Watch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """For each form and each option; and what waits for several who don't read counts once."""
-    made: list[bytes] = []
-    envelope_of = KeyValueItem.from_item
+    """Sharing the encoded event also saves memory when several watchers stop reading."""
+    encoded_keys: list[bytes] = []
+    from_item = KeyValueItem.from_item
 
     def counted(key: bytes, item: Item) -> KeyValueItem:
-        made.append(key)
-        return envelope_of(key, item)
+        encoded_keys.append(key)
+        return from_item(key, item)
 
     monkeypatch.setattr(KeyValueItem, "from_item", counted)
     streams = [watch("?key=a") for _ in range(5)] + [watch("?prefix=&prev=true") for _ in range(5)]
@@ -398,4 +402,4 @@ def test_an_event_is_encoded_once_for_all_watchers(
     put(client, "a", "1")
     for stream in streams:
         assert stream.event()["value"] == "1"
-    assert made == [b"a"] * 2
+    assert encoded_keys == [b"a"] * 2

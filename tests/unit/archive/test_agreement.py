@@ -1,4 +1,4 @@
-"""Members with different archives: one may know less than another, but never answers differently."""
+"""Tests that members' archives are consistent: one may hold less history, but never contradicts another."""
 
 from __future__ import annotations
 
@@ -33,19 +33,21 @@ def node(tmp_path: Path) -> Iterator[Archived]:
 
 @pytest.fixture
 def member(node: Archived, tmp_path: Path) -> Iterator[Callable[..., Archived]]:
-    """Makes a member that has applied the log of ``node`` so far, or that is new."""
+    """A factory for members that have replayed the log of ``node``, or start from its snapshot."""
     made: list[Archived] = []
 
     def member(*, is_new: bool = False) -> Archived:
         made.append(other := Archived(tmp_path / str(len(made)), restored(node.machine) if is_new else None))
         for time_ms, data in () if is_new else node.log:
             other.machine.apply(time_ms, data)
-        other.wall_ms, other.time_ms, other.seq = node.wall_ms, node.time_ms, node.seq
+        other.wall_ms = node.wall_ms
+        other.time_ms = node.time_ms
+        other.seq = node.seq
         return other
 
     yield member
-    for each in made:
-        each.file.close()
+    for created in made:
+        created.file.close()
 
 
 def install(snapshot_of: Archived, member: Archived) -> None:
@@ -62,12 +64,12 @@ async def page_at(member: Archived, moment: PointInTime) -> GroupKeyStatesPage:
 
 
 def values_in(page: GroupKeyStatesPage) -> dict[bytes, bytes | None]:
-    """None: that version is gone."""
-    found, _ = merge_key_states([page], b"a", None, reverse=False)
-    return {key: then.item and then.item.value for key, _, (then,) in found}
+    """Return the page's values by key; None if that version is no longer retained."""
+    states, _ = merge_key_states([page], b"a", None, reverse=False)
+    return {key: state.item and state.item.value for key, _, (state,) in states}
 
 
-async def test_a_moment_that_a_thinned_member_pins_is_right_on_the_others(
+async def test_point_in_time_pinned_after_eviction_resolves_same_on_other_member(
     node: Archived, member: Callable[..., Archived]
 ) -> None:
     node.run(Put(b"quiet", b"1"), *(Put(b"busy", b"%d" % number) for number in range(2, 9)))
@@ -76,15 +78,15 @@ async def test_a_moment_that_a_thinned_member_pins_is_right_on_the_others(
     moment = PointInTime(START_MS + 4000)
     await thinned.archive.flush()
     thinned.file.evict_hot_key_changes([(b"busy", 5)], NEVER)
-    less = await page_at(thinned, moment)
-    whole = await page_at(node, moment)
-    assert (values_in(less), less.revisions) == ({b"busy": None, b"quiet": b"1"}, [0])
-    assert (values_in(whole), whole.revisions) == ({b"busy": b"4", b"quiet": b"1"}, [4])
-    assert attach_history_positions([less]) == attach_history_positions([whole])
-    assert values_in(await page_at(node, *attach_history_positions([less]))) == values_in(whole)
+    partial = await page_at(thinned, moment)
+    complete = await page_at(node, moment)
+    assert (values_in(partial), partial.revisions) == ({b"busy": None, b"quiet": b"1"}, [0])
+    assert (values_in(complete), complete.revisions) == ({b"busy": b"4", b"quiet": b"1"}, [4])
+    assert attach_history_positions([partial]) == attach_history_positions([complete])
+    assert values_in(await page_at(node, *attach_history_positions([partial]))) == values_in(complete)
 
 
-async def test_a_member_that_starts_during_a_setback_dates_changes_as_the_others(
+async def test_member_started_after_backward_clock_jump_records_same_history(
     node: Archived, member: Callable[..., Archived]
 ) -> None:
     node.run(Put(b"k", b"1"))
@@ -100,7 +102,9 @@ async def test_a_member_that_starts_during_a_setback_dates_changes_as_the_others
     )
 
 
-async def test_a_skipped_compaction_counts(node: Archived, member: Callable[..., Archived]) -> None:
+async def test_snapshot_install_applies_missed_compaction(
+    node: Archived, member: Callable[..., Archived]
+) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     away = member()
     node.run(Compact(2))
@@ -109,7 +113,7 @@ async def test_a_skipped_compaction_counts(node: Archived, member: Callable[...,
         await away.values(1)
 
 
-async def test_a_skipped_purge_counts_although_no_member_remembers_its_key(
+async def test_snapshot_install_applies_missed_purge_whose_record_has_expired(
     node: Archived, member: Callable[..., Archived]
 ) -> None:
     node.run(Put(b"key", SECRET), Put(b"key", b"new"), Put(b"other", b"1"))
@@ -126,7 +130,7 @@ async def test_a_skipped_purge_counts_although_no_member_remembers_its_key(
     task.cancel()
 
 
-async def test_a_purge_of_an_earlier_release_erases_its_prefix(node: Archived) -> None:
+async def test_legacy_purge_command_erases_history_under_prefix(node: Archived) -> None:
     before = node.run(Put(b"key/1", SECRET), Put(b"other", b"1"))
     node.run(Put(b"key/1", b"new"), Put(b"other", b"2"))
     await node.archive.flush()
@@ -136,7 +140,7 @@ async def test_a_purge_of_an_earlier_release_erases_its_prefix(node: Archived) -
     assert await node.values(before, b"other") == {b"other": b"1"}
 
 
-async def test_a_snapshot_without_a_new_purge_erases_nothing(
+async def test_snapshot_install_without_new_purge_keeps_history(
     node: Archived, member: Callable[..., Archived]
 ) -> None:
     before = node.run(PurgeKeyHistory(b"key"), Put(b"k", b"1"))
@@ -147,7 +151,7 @@ async def test_a_snapshot_without_a_new_purge_erases_nothing(
     assert await away.values(before) == {b"k": b"1"}
 
 
-async def test_a_member_that_is_behind_gives_nothing_purged_back(
+async def test_backfill_from_lagging_member_does_not_restore_purged_history(
     node: Archived, member: Callable[..., Archived]
 ) -> None:
     node.run(Put(b"key", SECRET), Put(b"key", b"new"), Put(b"other", b"1"))
@@ -161,22 +165,22 @@ async def test_a_member_that_is_behind_gives_nothing_purged_back(
     task.cancel()
 
 
-async def test_a_page_that_a_purge_has_overtaken_is_dropped(
+async def test_backfill_page_is_dropped_if_purge_is_applied_during_fetch(
     node: Archived, member: Callable[..., Archived]
 ) -> None:
     node.run(Put(b"key", SECRET), Put(b"key", b"new"))
     new = member(is_new=True)
 
-    async def ask(_: NodeId, question: bytes) -> bytes:
-        answer = await backfill.handle_backfill_request(node.archive, question) or b""
-        if SECRET in answer:
+    async def send(_: NodeId, request: bytes) -> bytes:
+        response = await backfill.handle_backfill_request(node.archive, request) or b""
+        if SECRET in response:
             node.run(PurgeKeyHistory(b"key"))
             new.machine.apply(*node.log[-1])
             await new.archive.flush()
-        return answer
+        return response
 
     await new.archive.flush()
-    task = asyncio.create_task(backfill.run_backfill_loop(new.archive, lambda: [NodeId("0")], ask))
+    task = asyncio.create_task(backfill.run_backfill_loop(new.archive, lambda: [NodeId("0")], send))
     await advance(1000)
     assert await new.archive.read_key_history(b"key", 99, 10, NEVER) == await node.archive.read_key_history(
         b"key", 99, 10, NEVER
@@ -184,13 +188,13 @@ async def test_a_page_that_a_purge_has_overtaken_is_dropped(
     task.cancel()
 
 
-async def test_a_page_is_dropped_if_a_purge_comes_while_room_is_made(
+async def test_backfill_page_is_dropped_if_purge_is_applied_during_pruning(
     node: Archived, member: Callable[..., Archived], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.run(Put(b"key", SECRET), Put(b"key", b"new"))
     new = member(is_new=True)
 
-    async def make_room() -> None:
+    async def purge_and_free_space() -> None:
         node.run(PurgeKeyHistory(b"key"))
         new.machine.apply(*node.log[-1])
         await new.archive.flush()
@@ -198,7 +202,7 @@ async def test_a_page_is_dropped_if_a_purge_comes_while_room_is_made(
 
     await new.archive.flush()
     new.archive.free_disk_bytes = 0
-    monkeypatch.setattr(new.archive, "prune", make_room)
+    monkeypatch.setattr(new.archive, "prune", purge_and_free_space)
     task = fetching(new, node)
     await advance(1000)
     assert await new.archive.read_key_history(b"key", 99, 10, NEVER) == await node.archive.read_key_history(
@@ -207,7 +211,7 @@ async def test_a_page_is_dropped_if_a_purge_comes_while_room_is_made(
     task.cancel()
 
 
-async def test_a_watch_drops_what_it_has_loaded_before_a_purge(node: Archived) -> None:
+async def test_watch_discards_changes_prefetched_before_purge(node: Archived) -> None:
     node.run(Put(b"key", SECRET), Put(b"key", b"new"))
     node.trim()
     with Watch(node.hub, b"a", None, 0, node.archive) as watch:

@@ -1,4 +1,4 @@
-"""What is read from the archive equals what was read from memory, and what is gone is said to be."""
+"""Tests for the history archive: reads, retention, purges, backfill and backpressure."""
 
 from __future__ import annotations
 
@@ -55,28 +55,28 @@ def random_command(rng: random.Random) -> Command:
         return b"%c/%d" % (rng.choice(b"abc"), rng.randrange(12)) if rng.random() < 0.8 else b"b"
 
     puts = [Put(key(), rng.randbytes(rng.randrange(30)), ttl_ms=rng.choice((0, 0, 9000))) for _ in range(5)]
-    together = [
+    other_commands = [
         Txn([], [*puts, Delete(key())], []),
         BatchCommand(puts),
         Delete(key()),
         DeleteRange(key(), b"b/5"),
     ]
-    return rng.choice([*puts, *together])
+    return rng.choice([*puts, *other_commands])
 
 
 async def pages(view: RangeView, limit: int, **options: Any) -> list[Any]:
-    found = [await view.count()]
+    results = [await view.count()]
     bound = None
     while True:
         page = await view.read_page(limit, resume_key=bound, **options)
-        found.append((page.items, page.folders))
+        results.append((page.items, page.folders))
         if (bound := page.resume_key) is None:
-            return [each for each in found if each != ([], [])]
+            return [result for result in results if result != ([], [])]
 
 
 @pytest.mark.usefixtures("small_steps")
 @pytest.mark.parametrize("seed", spread(range(5), 5))
-async def test_it_answers_as_memory_does(node: Archived, seed: int) -> None:
+async def test_archive_reads_and_watches_match_in_memory_history(node: Archived, seed: int) -> None:
     rng = random.Random(seed)
     node.run(*(random_command(rng) for _ in range(60)))
     last = node.store.revision
@@ -92,7 +92,7 @@ async def test_it_answers_as_memory_does(node: Archived, seed: int) -> None:
         )
         cases.append((revision, keys, limit, options, expected))
 
-    async def write_on() -> None:
+    async def keep_writing() -> None:
         while True:
             node.run(
                 random_command(rng)
@@ -100,29 +100,37 @@ async def test_it_answers_as_memory_does(node: Archived, seed: int) -> None:
             await asyncio.sleep(0)
 
     node.trim()
-    writing = asyncio.create_task(write_on())
+    writing = asyncio.create_task(keep_writing())
     for revision, keys, limit, options, (listed, watched) in cases:
         assert await pages(node.view(revision, *keys), limit, **options) == listed
-        assert [each for each in await node.watched(revision, *keys) if each[0] <= last] == watched
+        assert [change for change in await node.watched(revision, *keys) if change[0] <= last] == watched
     writing.cancel()
 
 
-async def test_a_change_has_its_time_and_user(node: Archived) -> None:
+async def test_archive_records_user_and_wall_time_of_each_change(node: Archived) -> None:
     node.run(
         UserCommand("ada", Put(b"k", b"1")), Put(b"k", b"2"), UserCommand("bob", BatchCommand([Delete(b"k")]))
     )
     records, gap = await node.archive.read_key_history(b"k", 99, 10, NEVER)
-    assert [(each.revision, each.user, each.wall_ms - START_MS, each.is_deletion) for each in records] == [
+    assert [
+        (record.revision, record.user, record.wall_ms - START_MS, record.is_deletion) for record in records
+    ] == [
         (3, "bob", 3000, True),
         (2, "", 2000, False),
         (1, "ada", 1000, False),
     ]
     assert gap is None
     times = (0, 999, 1000, 2999, 9999)
-    assert [await node.archive.revision_at(START_MS + each, NEVER) for each in times] == [0, 0, 1, 2, 3]
+    assert [await node.archive.revision_at(START_MS + offset_ms, NEVER) for offset_ms in times] == [
+        0,
+        0,
+        1,
+        2,
+        3,
+    ]
 
 
-async def test_compaction_ends_reads_by_revision_but_not_by_time(node: Archived) -> None:
+async def test_compaction_blocks_reads_by_revision_but_not_by_time(node: Archived) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"), Put(b"k", b"3"), Put(b"k", b"4"), Compact(3))
     node.trim()
     assert await node.values(3) == {b"k": b"3"}
@@ -136,7 +144,7 @@ async def test_compaction_ends_reads_by_revision_but_not_by_time(node: Archived)
     assert former.records[0].old.endswith(b"1")
 
 
-async def test_changes_expire_by_cluster_time_and_not_by_the_clock(node: Archived) -> None:
+async def test_changes_expire_by_cluster_time_not_wall_clock(node: Archived) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     node.wall_ms += 365 * DAY_MS
     node.time_ms += 6 * DAY_MS
@@ -157,7 +165,9 @@ async def test_changes_expire_by_cluster_time_and_not_by_the_clock(node: Archive
 
 
 @pytest.mark.parametrize("is_disk_full", [False, True])
-async def test_a_busy_key_does_not_push_out_quiet_ones(tmp_path: Path, is_disk_full: bool) -> None:
+async def test_hot_key_history_is_evicted_before_history_of_quiet_keys(
+    tmp_path: Path, is_disk_full: bool
+) -> None:
     node = Archived(tmp_path / "archive", max_bytes=1 << 30 if is_disk_full else 300_000)
     before = node.run(Put(b"busy", b"0"), Put(b"quiet", b"precious"))
     node.run(Delete(b"quiet"), *[Put(b"busy", bytes(5000))] * 400)
@@ -180,36 +190,36 @@ async def test_a_busy_key_does_not_push_out_quiet_ones(tmp_path: Path, is_disk_f
     assert node.file.path.stat().st_size < 50_000
 
 
-async def test_a_purged_value_is_in_no_file(node: Archived) -> None:
+async def test_purge_erases_old_values_from_all_archive_files(node: Archived) -> None:
     secret = b"hunter2" * 900
     node.run(Put(b"key", secret), Put(b"key", b"hunter2"), Put(b"key", b"new"), Put(b"other", b"1"))
     await node.archive.flush()
-    assert any(b"hunter2" in each.read_bytes() for each in node.file.path.parent.iterdir())
+    assert any(b"hunter2" in path.read_bytes() for path in node.file.path.parent.iterdir())
     node.run(PurgeKeyHistory(b"key"))
     await node.archive.flush()
-    assert not any(b"hunter2" in each.read_bytes() for each in node.file.path.parent.iterdir())
+    assert not any(b"hunter2" in path.read_bytes() for path in node.file.path.parent.iterdir())
     with pytest.raises(RevisionCompacted, match="purged"):
         await node.values(1)
     assert await node.values(3) == {b"key": b"new"}
 
 
-async def test_a_restart_records_nothing_twice_and_loses_nothing(node: Archived) -> None:
+async def test_log_replay_after_restart_neither_duplicates_nor_loses_changes(node: Archived) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     await node.archive.close()
     node.run(Put(b"k", b"3"), Delete(b"k"))  # only the log has these
     expected = await node.watched(0)
-    again = Archived(node.file.path)
+    restarted = Archived(node.file.path)
     for time_ms, data in node.log:
-        again.machine.apply(time_ms, data)
-    again.seq = node.seq
-    again.trim()
-    assert await again.watched(0) == expected
-    again.file.close()
+        restarted.machine.apply(time_ms, data)
+    restarted.seq = node.seq
+    restarted.trim()
+    assert await restarted.watched(0) == expected
+    restarted.file.close()
 
 
 @pytest.mark.usefixtures("small_steps")
 @pytest.mark.parametrize("has_earlier_part", [False, True])
-async def test_a_member_fetches_what_it_has_missed(
+async def test_member_backfills_missed_history_without_purged_values(
     node: Archived, tmp_path: Path, has_earlier_part: bool
 ) -> None:
     rng = random.Random(1)
@@ -230,13 +240,15 @@ async def test_a_member_fetches_what_it_has_missed(
     assert await late.archive.revision_at(START_MS, NEVER) == 0
     assert await late.watched(3) == await node.watched(3)
     assert late.archive.oldest_revision == 3
-    assert not any(b"hunter2" in each.read_bytes() for each in path.parent.iterdir())
+    assert not any(b"hunter2" in entry.read_bytes() for entry in path.parent.iterdir())
     task.cancel()
     late.file.close()
 
 
 @pytest.mark.parametrize("is_one_down", [False, True])
-async def test_what_no_member_has_is_gone(node: Archived, tmp_path: Path, is_one_down: bool) -> None:
+async def test_read_of_history_that_no_reachable_member_has_raises_compacted(
+    node: Archived, tmp_path: Path, is_one_down: bool
+) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     one, other = (Archived(tmp_path / name, restored(node.machine)) for name in "ab")
     await one.archive.flush()
@@ -247,7 +259,7 @@ async def test_what_no_member_has_is_gone(node: Archived, tmp_path: Path, is_one
     task.cancel()
 
 
-async def test_a_damaged_file_is_fetched_again(node: Archived, tmp_path: Path) -> None:
+async def test_corrupt_archive_file_is_rebuilt_by_backfill(node: Archived, tmp_path: Path) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     node.trim()
     (tmp_path / "damaged").write_bytes(b"no database" * 1000)
@@ -259,7 +271,9 @@ async def test_a_damaged_file_is_fetched_again(node: Archived, tmp_path: Path) -
     task.cancel()
 
 
-async def test_a_disk_that_hangs_costs_no_memory(node: Archived, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unwritten_changes_over_memory_limit_are_dropped(
+    node: Archived, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(archive, "_MAX_PENDING_BYTES", 10_000)
     node.run(*[Put(b"k", bytes(1000))] * 50, Tick())
     assert len(node.archive._pending_events) < 20
@@ -269,10 +283,10 @@ async def test_a_disk_that_hangs_costs_no_memory(node: Archived, monkeypatch: py
 
 
 @pytest.mark.parametrize("is_stalled", [False, True])
-async def test_writes_wait_while_the_archive_is_behind(
+async def test_backpressure_delays_puts_until_archive_catches_up_or_stalls(
     node: Archived, monkeypatch: pytest.MonkeyPatch, is_stalled: bool
 ) -> None:
-    """Else a bulk load would cost all earlier history. But a disk that hangs stops no writes."""
+    """Otherwise, a bulk load would lose all earlier history. But a hung disk must not block writes."""
     monkeypatch.setattr(archive, "_BACKPRESSURE_BYTES", 10_000)
     database = FakeService().database
     database.archive = node.archive
@@ -292,7 +306,7 @@ async def test_writes_wait_while_the_archive_is_behind(
     assert waiting.done()
 
 
-async def test_a_bulk_load_does_not_wait_for_a_stalled_archive(
+async def test_backpressure_ends_when_archive_thread_stalls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(archive, "_BACKPRESSURE_BYTES", 10_000)
@@ -313,14 +327,14 @@ async def test_a_bulk_load_does_not_wait_for_a_stalled_archive(
 
 
 @pytest.mark.parametrize("are_keys_new", [False, True])
-async def test_a_large_deletion_is_not_taken_for_a_slow_disk(
+async def test_deletion_larger_than_pending_limit_is_still_archived(
     node: Archived, monkeypatch: pytest.MonkeyPatch, are_keys_new: bool
 ) -> None:
-    """Else all members would drop it at once, and with it all earlier history."""
+    """If it were mistaken for a slow disk's backlog, every member would drop it and all earlier history."""
     monkeypatch.setattr(archive, "_MAX_PENDING_BYTES", 20_000)
     monkeypatch.setattr(file, "_MAX_INSERT_BYTES", 12_000)
     values = {b"k%d" % number: bytes(5000) for number in range(10)}
-    before = node.run(*(Put(*each) for each in values.items()))
+    before = node.run(*(Put(*item) for item in values.items()))
     if not are_keys_new:
         await node.archive.flush()
     node.run(DeleteRange(b"k", b"l"))
@@ -328,39 +342,41 @@ async def test_a_large_deletion_is_not_taken_for_a_slow_disk(
     assert await node.values(before) == values
 
 
-async def test_an_empty_end_is_not_an_open_one(node: Archived) -> None:
+async def test_empty_range_end_matches_no_keys(node: Archived) -> None:
     node.run(Put(b"k", b"1"), Delete(b"k"))
     assert not (await node.archive.read_range_at(b"a", b"", 1, 9)).records
     assert not (await node.archive.read_deletions(b"a", b"", 9, NEVER)).records
     assert await node.archive.read_changes(b"a", b"", 0) == ([], 2)
 
 
-async def test_deleted_keys_are_listed_once_they_are_fetched(node: Archived, tmp_path: Path) -> None:
+async def test_deleted_key_listing_waits_for_backfill(node: Archived, tmp_path: Path) -> None:
     node.run(Put(b"k", b"1"), Delete(b"k"))
     late = Archived(tmp_path / "late", restored(node.machine))
     with pytest.raises(TimedOut, match="still fetching"):
         await late.archive.read_deletions(b"k", None, 9, 0)
     task = fetching(late, node)
-    assert [each.key for each in (await late.archive.read_deletions(b"k", None, 9, NEVER)).records] == [b"k"]
+    assert [record.key for record in (await late.archive.read_deletions(b"k", None, 9, NEVER)).records] == [
+        b"k"
+    ]
     task.cancel()
 
 
-async def test_a_read_asks_again_before_it_says_that_history_is_gone(
+async def test_read_retries_backfill_before_reporting_history_as_compacted(
     node: Archived, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As after a start, when the first attempt found no member connected."""
+    """This happens after startup, if no member was connected during the first attempt."""
     monkeypatch.setattr(backfill, "_RETRY_DELAY_S", 1e6)
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     late = Archived(tmp_path / "late", restored(node.machine))
     is_up = False
 
-    async def ask(_: NodeId, question: bytes) -> bytes:
+    async def send(_: NodeId, request: bytes) -> bytes:
         if not is_up:
             raise OSError("it isn't connected")
-        return await backfill.handle_backfill_request(node.archive, question) or b""
+        return await backfill.handle_backfill_request(node.archive, request) or b""
 
     await late.archive.flush()
-    task = asyncio.create_task(backfill.run_backfill_loop(late.archive, lambda: [NodeId("0")], ask))
+    task = asyncio.create_task(backfill.run_backfill_loop(late.archive, lambda: [NodeId("0")], send))
     with pytest.raises(RevisionCompacted):
         await late.archive.revision_at(START_MS - 1, NEVER)
     is_up = True
@@ -369,7 +385,7 @@ async def test_a_read_asks_again_before_it_says_that_history_is_gone(
 
 
 @pytest.mark.parametrize("has_donor", [True, False])
-async def test_a_member_that_has_skipped_only_a_purge_erases_the_secret(
+async def test_member_that_missed_only_purge_erases_purged_value(
     node: Archived, tmp_path: Path, has_donor: bool
 ) -> None:
     path = tmp_path / "other" / "archive"
@@ -384,16 +400,16 @@ async def test_a_member_that_has_skipped_only_a_purge_erases_the_secret(
     await late.archive.flush()
     task = fetching(late, *[node] * has_donor)
     await late.archive.read_deletions(b"a", None, 1, NEVER)  # waits for the backfill
-    assert not any(b"hunter2" in each.read_bytes() for each in path.parent.iterdir())
+    assert not any(b"hunter2" in entry.read_bytes() for entry in path.parent.iterdir())
     task.cancel()
     late.file.close()
 
 
-async def test_a_new_member_of_a_restored_cluster_reaches_back_to_the_restore(
+async def test_new_member_of_restored_cluster_backfills_to_restored_revision(
     node: Archived, tmp_path: Path
 ) -> None:
-    founded = node.store.restored_revision = node.run(Put(b"k", b"1"))
-    node.machine.timeline.start_history_at(founded)
+    restored_revision = node.store.restored_revision = node.run(Put(b"k", b"1"))
+    node.machine.timeline.start_history_at(restored_revision)
     await node.archive.flush()
     node.run(Tick(), Delete(b"k"))
     late = Archived(tmp_path / "late", restored(node.machine))
@@ -401,12 +417,12 @@ async def test_a_new_member_of_a_restored_cluster_reaches_back_to_the_restore(
     await late.archive.flush()
     task = fetching(late, node)
     await late.archive.read_deletions(b"a", None, 1, NEVER)  # waits for the backfill
-    assert await late.archive.revision_at(START_MS + 2000, NEVER) == founded
+    assert await late.archive.revision_at(START_MS + 2000, NEVER) == restored_revision
     task.cancel()
 
 
 @pytest.mark.parametrize("is_scrubbed", [False, True])
-async def test_a_flipped_bit_is_never_served(node: Archived, is_scrubbed: bool) -> None:
+async def test_corrupt_value_is_detected_by_read_or_scrub(node: Archived, is_scrubbed: bool) -> None:
     node.run(Put(b"k", b"precious"), Put(b"k", b"2"))
     node.trim()
     await node.archive.close()
@@ -419,7 +435,7 @@ async def test_a_flipped_bit_is_never_served(node: Archived, is_scrubbed: bool) 
     assert node.archive.corruption_count == 1
 
 
-async def test_a_reverse_page_before_the_first_key_is_empty(node: Archived) -> None:
+async def test_reverse_page_before_first_key_is_empty(node: Archived) -> None:
     revision = node.run(Put(b"k", b"1"))
     node.run(Put(b"k", b"2"))
     node.trim()
@@ -427,23 +443,25 @@ async def test_a_reverse_page_before_the_first_key_is_empty(node: Archived) -> N
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-async def test_rows_in_bulk_are_those_of_their_revision(node: Archived, reverse: bool) -> None:
+async def test_read_rows_returns_past_revision_from_memory_and_from_archive(
+    node: Archived, reverse: bool
+) -> None:
     revision = node.run(*(Put(b"k%03d" % number, b"old") for number in range(0, 200, 2)))
     expected = list(node.store.iter_rows(b"k", None, reverse=reverse))
     node.run(DeleteRange(b"k020", b"k120"), *(Put(b"k%03d" % number, b"new") for number in range(90, 260, 3)))
     for _ in ("from memory", "from the archive"):
         for limit in (1, 7, 50, 200):
             view = node.view(revision)
-            found, bound = await view.read_rows(limit, None, reverse=reverse)
+            all_rows, bound = await view.read_rows(limit, None, reverse=reverse)
             while bound is not None:
                 rows, bound = await view.read_rows(limit, bound, reverse=reverse)
-                found += rows
-            assert found == expected
+                all_rows += rows
+            assert all_rows == expected
         node.trim()
 
 
 def with_large_revision(node: Archived) -> int:
-    """The last revision deletes 30 keys, not in their order. Returns the one before."""
+    """Delete 30 keys, unsorted, in a single revision. Return the preceding revision."""
     keys = [b"k%02d" % (number * 7 % 30) for number in range(30)]
     before = node.run(Txn([], [Put(key, b"value of " + key + bytes(100)) for key in keys], []))
     node.run(Txn([], [Delete(key) for key in keys], []))
@@ -452,22 +470,24 @@ def with_large_revision(node: Archived) -> int:
 
 
 @pytest.mark.usefixtures("small_steps")
-async def test_a_large_revision_is_fetched_in_pages_from_any_members(node: Archived, tmp_path: Path) -> None:
+async def test_large_revision_is_backfilled_in_small_pages_from_alternating_members(
+    node: Archived, tmp_path: Path
+) -> None:
     with_large_revision(node)
     donors = [node]
     sizes = []
 
-    async def ask(_: NodeId, question: bytes) -> bytes:
-        answer = (
-            await backfill.handle_backfill_request(donors[len(sizes) % len(donors)].archive, question) or b""
+    async def send(_: NodeId, request: bytes) -> bytes:
+        response = (
+            await backfill.handle_backfill_request(donors[len(sizes) % len(donors)].archive, request) or b""
         )
-        sizes.append(len(answer))
-        return answer
+        sizes.append(len(response))
+        return response
 
     for name in "ab":
         late = Archived(tmp_path / name, restored(node.machine))
         await late.archive.flush()
-        task = asyncio.create_task(backfill.run_backfill_loop(late.archive, lambda: [NodeId("0")], ask))
+        task = asyncio.create_task(backfill.run_backfill_loop(late.archive, lambda: [NodeId("0")], send))
         await late.archive.wait_until_backfilled_to(0, NEVER)
         task.cancel()
         assert await late.watched(0) == await node.watched(0)
@@ -476,7 +496,9 @@ async def test_a_large_revision_is_fetched_in_pages_from_any_members(node: Archi
 
 
 @pytest.mark.usefixtures("small_steps")
-async def test_all_of_a_large_revision_is_scrubbed(node: Archived, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_scrub_detects_corruption_in_last_row_of_large_revision(
+    node: Archived, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(archive, "_SCRUB_DELAY_S", 0)
     with_large_revision(node)
     await node.archive.close()
@@ -486,7 +508,7 @@ async def test_all_of_a_large_revision_is_scrubbed(node: Archived, monkeypatch: 
 
 
 @pytest.mark.usefixtures("small_steps")
-async def test_a_large_revision_expires_in_steps_and_no_part_of_it_is_served(node: Archived) -> None:
+async def test_large_revision_expires_in_steps_and_is_not_served_partially(node: Archived) -> None:
     before = with_large_revision(node)
     await node.archive.flush()
     assert all(node.file.delete_expired_changes(NEVER) for _ in range(6))
@@ -496,7 +518,7 @@ async def test_a_large_revision_expires_in_steps_and_no_part_of_it_is_served(nod
     assert [node.file.delete_expired_changes(NEVER) for _ in range(4)] == [True, True, True, False]
 
 
-async def test_a_watch_does_not_load_all_values_of_a_large_deletion(
+async def test_watch_replays_oversized_deletion_only_without_previous_values(
     node: Archived, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(file, "_MAX_OLD_VALUES_BYTES", 2000)

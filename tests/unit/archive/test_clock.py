@@ -1,4 +1,4 @@
-"""The wall-clock times of changes: the median of the voters' clocks."""
+"""Tests for MedianWallClock, which timestamps changes, and for parsing points in time."""
 
 from __future__ import annotations
 
@@ -17,36 +17,41 @@ FUTURE = 1_900_000_000_000
 PAST = 1_000
 
 
-def stamp(own_ms: int, *others_ms: int | None, last_ms: int = NOW - 500) -> int:
-    """None: that voter has never reported."""
+def stamp(local_ms: int, *others_ms: int | None, last_ms: int = NOW - 500) -> int:
+    """Return the timestamp for the given clocks. None stands for a voter that has never reported."""
     peers = [
         PeerView(
-            NodeId(f"n{at}"), "", True, None, None if each is None else {CLOCK_STATUS_KEY: each - 100}, 100.0
+            NodeId(f"n{index}"),
+            "",
+            True,
+            None,
+            None if clock_ms is None else {CLOCK_STATUS_KEY: clock_ms - 100},
+            100.0,
         )
-        for at, each in enumerate(others_ms)
+        for index, clock_ms in enumerate(others_ms)
     ]
     return MedianWallClock(
         NodeId("me"),
-        local_clock=lambda: own_ms / 1000,
+        local_clock=lambda: local_ms / 1000,
         monotonic=lambda: 5.0,
-        get_voters=lambda: [NodeId("me"), *(each.node for each in peers)],
+        get_voters=lambda: [NodeId("me"), *(peer.node for peer in peers)],
         get_peers=lambda: peers,
         get_log_time_ms=lambda: last_ms,
     ).now_ms()
 
 
 @pytest.mark.parametrize("wrong", [FUTURE, PAST])
-def test_one_wrong_clock_changes_no_stamp(wrong: int) -> None:
+def test_median_clock_tolerates_single_wrong_clock(wrong: int) -> None:
     assert stamp(wrong, NOW, NOW) == stamp(NOW, wrong, NOW) == NOW
     for clocks in ((wrong, NOW, None), (NOW, wrong, None)):
         assert abs(stamp(*clocks) - NOW) <= 500
 
 
-def test_a_clock_that_agrees_is_used_as_it_is() -> None:
+def test_local_clock_is_used_unchanged_when_close_to_median() -> None:
     assert stamp(NOW, NOW - 300, NOW - 400) == stamp(NOW) == NOW
 
 
-def test_moments_are_times_or_ages() -> None:
+def test_parse_time_or_age_accepts_local_time_rfc3339_and_duration() -> None:
     nine = datetime(2026, 12, 27, 9, tzinfo=UTC)
     assert parse_time_or_age("2026-12-27 10:00", ZoneInfo("Europe/Berlin")) == nine
     assert parse_time_or_age(format_rfc3339(int(nine.timestamp() * 1000)), ZoneInfo("Asia/Tokyo")) == nine
@@ -54,6 +59,6 @@ def test_moments_are_times_or_ages() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "17", "20261227", "yesterday", "2026-13-01", "999999999d", "-5m"])
-def test_anything_else_is_no_moment(text: str) -> None:
+def test_parse_time_or_age_rejects_invalid_text(text: str) -> None:
     with pytest.raises(ValueError, match="not a point in time"):
         parse_time_or_age(text)

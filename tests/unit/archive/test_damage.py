@@ -1,4 +1,4 @@
-"""Whatever happens to the archive's file, a node gives the right answer or none, and keeps running."""
+"""Tests for archive file corruption: a node returns the right result or an error, and keeps running."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from tests.support.archive.archived import START_MS, Archived
 from tests.support.scale import SCALE
 from tests.support.virtual_time import advance
 
-LONG_KEY = b"long" * 1500  # It continues on further pages, also in the index.
+LONG_KEY = b"long" * 1500  # Spills onto overflow pages, in the index too.
 WAYS = (False, True)
 
 
 class Sample:
-    """A closed archive in which each table and index has several pages, and what it answers."""
+    """A closed archive in which each table and index has several pages, with its expected lookup results."""
 
     def __init__(self, path: Path) -> None:
         self.node = Archived(path)
@@ -38,14 +38,14 @@ class Sample:
 
     async def fill(self) -> None:
         node = self.node
-        for turn in range(4):
-            puts = [Put(b"app/%03d" % number, b"value %d" % turn) for number in range(turn, 120)]
+        for version in range(4):
+            puts = [Put(b"app/%03d" % number, b"value %d" % version) for number in range(version, 120)]
             node.run(
                 UserCommand("ada", BatchCommand(puts)),
-                Put(b"large", bytes([turn + 1]) * 9000),
+                Put(b"large", bytes([version + 1]) * 9000),
                 Put(LONG_KEY, b"v"),
             )
-            node.run(Delete(b"app/%03d" % turn))
+            node.run(Delete(b"app/%03d" % version))
         node.run(Put(b"secret", b"1"), Put(b"secret", b"2"), PurgeKeyHistory(b"secret"), Compact(2))
         await node.archive.close()
         self.data = node.file.path.read_bytes()
@@ -62,7 +62,7 @@ class Sample:
         return self.node
 
     async def ask(self, node: Archived) -> list[Any]:
-        """Each kind of lookup. None stands for an answer that says that the node doesn't know."""
+        """Run each type of lookup. A result is None if the node reports that history as unavailable."""
         archive = node.archive
         last = node.store.revision
         lookups: list[Callable[[], Awaitable[Any]]] = [
@@ -76,19 +76,19 @@ class Sample:
             partial(archive.read_changes, b"app/1", b"m", last // 2),
             partial(archive.read_backfill_page, 0, last, 0),
         ]
-        answers = []
+        results = []
         for lookup in lookups:
             try:
-                answers.append(await lookup())
+                results.append(await lookup())
             except (RevisionCompacted, TimedOut):
-                answers.append(None)
-        return answers
+                results.append(None)
+        return results
 
     async def is_noticed(self, data: bytes) -> bool:
-        """Start with a damaged file, check all answers, and scrub. Returns whether the node has noticed."""
+        """Restart with a corrupt file, check all lookups, and scrub. Return whether that was detected."""
         node = self.start(data)
-        for answer, right in zip(await self.ask(node), self.answers, strict=True):
-            assert answer in (right, None)
+        for result, expected in zip(await self.ask(node), self.answers, strict=True):
+            assert result in (expected, None)
         await node.archive.scrub()
         node.file.close()
         return node.archive.corruption_count > 0
@@ -110,32 +110,32 @@ def pages_of(data: bytes) -> list[bytes]:
 
 
 @pytest.mark.parametrize("flips", [20, pytest.param(1500, marks=pytest.mark.deep)])
-async def test_no_flipped_bit_gives_a_wrong_answer(tmp_path: Path, flips: int) -> None:
-    """Each scale has its own bits."""
+async def test_random_bit_flip_is_detected_and_never_yields_wrong_result(tmp_path: Path, flips: int) -> None:
+    """The test scale seeds the choice of bits."""
     sample = await sample_in(tmp_path)
     rng = random.Random(SCALE)
     for bit in rng.sample(range(8 * len(sample.data)), flips):
-        # Page 2 tells SQLite how to move pages. Only writes use it.
+        # Page 2 is SQLite's pointer map, which only writes use.
         assert await sample.is_noticed(flipped(sample.data, bit)) or bit // 8 // PAGE_BYTES == 1, bit
 
 
 @pytest.mark.parametrize("offsets", [(16, 20, 28), pytest.param(range(100), marks=pytest.mark.deep)])
-async def test_the_header_is_checked(tmp_path: Path, offsets: list[int]) -> None:
-    """It has the size of a page at 16, the byte that turns checksums on at 20, and the file's size at 28."""
+async def test_bit_flip_in_file_header_is_detected(tmp_path: Path, offsets: list[int]) -> None:
+    """The page size is at offset 16, the byte that enables checksums at 20, and the file size at 28."""
     sample = await sample_in(tmp_path)
     for bit in (8 * offset + bit for offset in offsets for bit in range(8)):
         assert await sample.is_noticed(flipped(sample.data, bit)), bit
 
 
 @pytest.mark.parametrize("lost_bytes", [1, 100, PAGE_BYTES, 10 * PAGE_BYTES + 7])
-async def test_a_shortened_file_is_noticed(tmp_path: Path, lost_bytes: int) -> None:
+async def test_truncated_file_is_detected(tmp_path: Path, lost_bytes: int) -> None:
     sample = await sample_in(tmp_path)
     assert await sample.is_noticed(sample.data[:-lost_bytes])
 
 
 @pytest.mark.parametrize("step", [9, pytest.param(1, marks=pytest.mark.deep)])
-async def test_a_page_of_zeros_is_noticed(tmp_path: Path, step: int) -> None:
-    """Its checksum is valid."""
+async def test_zeroed_page_is_detected(tmp_path: Path, step: int) -> None:
+    """A zeroed page has a valid checksum."""
     sample = await sample_in(tmp_path)
     pages = pages_of(sample.data)
     for at in range(2, len(pages), step):
@@ -152,10 +152,10 @@ async def test_a_page_of_zeros_is_noticed(tmp_path: Path, step: int) -> None:
         ),
     ],
 )
-async def test_a_page_of_zeros_within_a_long_row_hides_nothing(
+async def test_zeroed_overflow_page_never_yields_wrong_result(
     tmp_path: Path, key_bytes: int, value_bytes: int
 ) -> None:
-    """SQLite itself notices nothing if it needs no page after that one."""
+    """SQLite doesn't detect the zeroed page unless it needs a later page of the same row."""
     node = Archived(tmp_path / "archive")
     changed, deleted, purged = keys = [name.rjust(key_bytes, b"k") for name in (b"1", b"2", b"3")]
     node.run(*(Put(key, b"v" * value_bytes) for key in keys))
@@ -166,9 +166,9 @@ async def test_a_page_of_zeros_within_a_long_row_hides_nothing(
     end = purged + b"\0"
     lookups: list[Callable[[], Any]] = [
         *(
-            partial(file.read_range_at, start, end, 3, 9, reverse=way)
+            partial(file.read_range_at, start, end, 3, 9, reverse=reverse)
             for start in (b"a", deleted)
-            for way in WAYS
+            for reverse in WAYS
         ),
         *(partial(file.read_key_history, key, 9, 9) for key in keys),
         partial(file.find_key_gap, purged),
@@ -180,13 +180,13 @@ async def test_a_page_of_zeros_within_a_long_row_hides_nothing(
         partial(file.read_backfill_page, 0, 7, 0),
         partial(file.is_time_lookup_exact, 5),
     ]
-    answers = [lookup() for lookup in lookups]
+    results = [lookup() for lookup in lookups]
     for at in range(2, len(pages)):
         file.close()
         file.path.write_bytes(b"".join([*pages[:at], bytes(PAGE_BYTES), *pages[at + 1 :]]))
-        for lookup, right in zip(lookups, answers, strict=True):
+        for lookup, expected in zip(lookups, results, strict=True):
             with suppress(apsw.CorruptError, sqlite.CorruptArchiveError):
-                is_right = lookup() == right
+                is_right = lookup() == expected
                 assert is_right, (at, lookups.index(lookup))
     file.close()
 
@@ -196,7 +196,7 @@ async def test_a_page_of_zeros_within_a_long_row_hides_nothing(
     [lambda data: flipped(data, 8 * 20 + 3), lambda data: data[:-1]],
     ids=["checksums turned off", "last page unverified"],
 )
-async def test_damage_that_only_disables_checksums_is_noticed(
+async def test_scrub_detects_corruption_that_only_disables_checksums(
     tmp_path: Path, damage: Callable[[bytes], bytes]
 ) -> None:
     node = Archived(tmp_path / "archive")
@@ -207,7 +207,7 @@ async def test_damage_that_only_disables_checksums_is_noticed(
     assert node.archive.corruption_count == 1
 
 
-async def test_a_file_that_has_become_empty_is_not_taken_for_a_new_one(tmp_path: Path) -> None:
+async def test_emptied_file_is_not_mistaken_for_new_archive(tmp_path: Path) -> None:
     node = Archived(tmp_path / "archive")
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     await node.archive.close()
@@ -216,7 +216,7 @@ async def test_a_file_that_has_become_empty_is_not_taken_for_a_new_one(tmp_path:
         await node.archive.read_range_at(b"k", None, 1, 9)
 
 
-async def test_scrubbing_finds_a_lost_write_to_an_index(tmp_path: Path) -> None:
+async def test_scrub_detects_lost_write_to_index(tmp_path: Path) -> None:
     node = Archived(tmp_path / "archive")
     node.run(Put(b"a", b"1"))
     await node.archive.flush()
@@ -233,7 +233,7 @@ async def test_scrubbing_finds_a_lost_write_to_an_index(tmp_path: Path) -> None:
         assert node.archive.corruption_count == 1
 
 
-async def test_scrubbing_finds_damage_behind_the_cache_of_a_new_file(tmp_path: Path) -> None:
+async def test_scrub_detects_on_disk_corruption_of_cached_page(tmp_path: Path) -> None:
     node = Archived(tmp_path / "archive")
     node.run(Put(b"k", b"1"))
     await node.archive.flush()
@@ -244,7 +244,7 @@ async def test_scrubbing_finds_damage_behind_the_cache_of_a_new_file(tmp_path: P
 
 
 @pytest.mark.parametrize("is_committed", [False, True])
-async def test_a_crash_keeps_whole_commits(tmp_path: Path, is_committed: bool) -> None:
+async def test_archive_recovers_last_commit_after_crash(tmp_path: Path, is_committed: bool) -> None:
     (running := tmp_path / "running").mkdir()
     node = Archived(running / "archive")
     node.run(*(Put(b"k", bytes([number]) * 5000) for number in range(1, 4)))
@@ -260,16 +260,16 @@ async def test_a_crash_keeps_whole_commits(tmp_path: Path, is_committed: bool) -
         assert (tmp_path / "crashed" / "archive").read_bytes() != before
     node.file.close()
     node.trim()
-    again = Archived(tmp_path / "crashed" / "archive", node.machine)
-    await again.archive.scrub()
-    assert (await again.values(1), again.archive.corruption_count) == ({b"k": b"\1" * 5000}, 0)
-    again.file.close()
+    restarted = Archived(tmp_path / "crashed" / "archive", node.machine)
+    await restarted.archive.scrub()
+    assert (await restarted.values(1), restarted.archive.corruption_count) == ({b"k": b"\1" * 5000}, 0)
+    restarted.file.close()
 
 
 @pytest.mark.parametrize(
     "error", [UnicodeDecodeError("utf-8", b"", 0, 1, ""), TypeError(), apsw.CorruptError()]
 )
-async def test_no_exception_of_the_file_stops_the_node(
+async def test_archive_resumes_recording_after_exception_during_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
     def fail(*_: object) -> None:
@@ -303,7 +303,9 @@ async def test_no_exception_of_the_file_stops_the_node(
         "ALTER TABLE changes DROP COLUMN user",
     ],
 )
-async def test_the_check_after_an_unknown_error_finds_damage(tmp_path: Path, damage: str) -> None:
+async def test_scrub_after_unexpected_error_detects_invalid_rows_or_schema(
+    tmp_path: Path, damage: str
+) -> None:
     """All pages have valid checksums."""
     node = Archived(tmp_path / "archive")
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
@@ -319,7 +321,7 @@ async def test_the_check_after_an_unknown_error_finds_damage(tmp_path: Path, dam
     node.file.close()
 
 
-async def test_a_number_that_is_too_large_does_not_erase_the_archive(tmp_path: Path) -> None:
+async def test_integer_overflow_in_lookup_is_not_counted_as_corruption(tmp_path: Path) -> None:
     node = Archived(tmp_path / "archive")
     with pytest.raises(OverflowError):
         await node.archive.read_key_history(b"k", 1 << 63, 1, 0)

@@ -1,4 +1,4 @@
-"""Short-lived keys lose their history before settings do, and reads that would need it say so."""
+"""Tests for archive eviction: short-lived keys lose their history first, and reads report the gaps."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def node(tmp_path: Path) -> Iterator[Archived]:
 
 
 def mistake(node: Archived) -> int:
-    """Returns the revision before a setting is spoiled."""
+    """Overwrite a setting with a bad value. Return the revision of the good value."""
     good = node.run(Put(b"config/db", b"good"))
     node.run(Put(b"config/db", b"bad"))
     return good
@@ -62,7 +62,9 @@ def warnings(node: Archived) -> list[str]:
 
 
 @pytest.mark.parametrize(("prefix", "ttl_ms"), [(b"queues/{mail}/", 0), (b"busy/", 0), (b"s/", DAY_MS)])
-async def test_short_lived_keys_do_not_push_out_settings(node: Archived, prefix: bytes, ttl_ms: int) -> None:
+async def test_history_of_short_lived_keys_is_evicted_before_settings(
+    node: Archived, prefix: bytes, ttl_ms: int
+) -> None:
     good = mistake(node)
     await traffic(node, prefix, ttl_ms=ttl_ms)
     assert node.file.size_bytes <= LIMIT_BYTES
@@ -86,29 +88,27 @@ async def test_short_lived_keys_do_not_push_out_settings(node: Archived, prefix:
     assert not node.file.state.range_gaps
 
 
-async def test_changes_that_arrive_meanwhile_give_way_too(
+async def test_writes_during_pruning_do_not_evict_history_of_settings(
     node: Archived, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     good = mistake(node)
-    busiest = node.file.find_hot_keys
+    find_hot_keys = node.file.find_hot_keys
     node.run(*[Put(b"counter", bytes(5000))] * 50)
 
-    def with_a_write() -> dict[bytes, int]:
+    def write_then_find() -> dict[bytes, int]:
         node.run(*[Put(b"busy/k%d" % (number % 20), bytes(5000)) for number in range(100)])
         node.file.write(node.archive._pending_events, node.store.revision)
-        return busiest()
+        return find_hot_keys()
 
     await node.archive.flush()
-    monkeypatch.setattr(node.file, "find_hot_keys", with_a_write)
+    monkeypatch.setattr(node.file, "find_hot_keys", write_then_find)
     await node.archive.prune()
     node.trim()
     assert await node.values(good, b"config/", b"config0") == {b"config/db": b"good"}
 
 
 @pytest.mark.parametrize("is_one_key", [False, True])
-async def test_a_node_warns_while_its_history_is_shorter_than_configured(
-    node: Archived, is_one_key: bool
-) -> None:
+async def test_node_warns_while_history_is_shorter_than_configured(node: Archived, is_one_key: bool) -> None:
     mistake(node)
     node.run(*(Put(b"k%d" % (0 if is_one_key else number % 30), bytes(5000)) for number in range(90)))
     await node.archive.flush()
@@ -121,42 +121,42 @@ async def test_a_node_warns_while_its_history_is_shorter_than_configured(
     assert (node.archive.status()["reach_ms"] == 91_000) == is_one_key
 
     await node.archive.close()
-    again = Archived(node.file.path, node.machine)
-    again.time_ms = node.time_ms + 6 * DAY_MS
-    await again.archive.flush()
-    assert "only 6d old" in warnings(again)[0]
-    again.time_ms += DAY_MS
-    await again.archive.prune()
-    assert not warnings(again)
-    again.file.close()
+    restarted = Archived(node.file.path, node.machine)
+    restarted.time_ms = node.time_ms + 6 * DAY_MS
+    await restarted.archive.flush()
+    assert "only 6d old" in warnings(restarted)[0]
+    restarted.time_ms += DAY_MS
+    await restarted.archive.prune()
+    assert not warnings(restarted)
+    restarted.file.close()
 
 
 @pytest.mark.parametrize("donor_bytes", [LIMIT_BYTES, 1 << 30])
-async def test_a_new_member_gets_the_settings_and_the_gaps(
+async def test_backfill_into_small_archive_keeps_settings_and_reports_evicted_range(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, donor_bytes: int
 ) -> None:
-    """Either the donor has made the gaps, or the new member has to while it fetches."""
+    """Either the donor has already evicted the range, or the new member has to during the backfill."""
     monkeypatch.setattr(file, "_PAGE_BYTES", 30_000)
     donor = Archived(tmp_path / "donor", max_bytes=donor_bytes)
     good = mistake(donor)
     await traffic(donor, b"busy/")
     late = Archived(tmp_path / "late", restored(donor.machine), LIMIT_BYTES)
 
-    async def ask(_: NodeId, question: bytes) -> bytes:
-        return await backfill.handle_backfill_request(donor.archive, question) or b""
+    async def send(_: NodeId, request: bytes) -> bytes:
+        return await backfill.handle_backfill_request(donor.archive, request) or b""
 
     await late.archive.flush()
     while not late.archive.state.current_span.is_backfill_finished:
-        await backfill._backfill_one_page(late.archive, [NodeId("donor")], ask)
+        await backfill._backfill_one_page(late.archive, [NodeId("donor")], send)
     assert await late.values(good, b"config/", b"config0") == {b"config/db": b"good"}
     with pytest.raises(RevisionCompacted, match="busy/"):
         await late.values(good + 9)
     assert not warnings(late)
-    for each in (donor, late):
-        each.file.close()
+    for member in (donor, late):
+        member.file.close()
 
 
-async def test_a_setting_among_leased_keys_can_still_be_read(node: Archived) -> None:
+async def test_unleased_key_stays_readable_inside_gap_of_leased_keys(node: Archived) -> None:
     good = node.run(Put(b"s/5", b"good"), Put(b"s/6", b"same"))
     node.run(Put(b"s/5", b"bad"))
     await node.archive.flush()
@@ -172,7 +172,7 @@ async def test_a_setting_among_leased_keys_can_still_be_read(node: Archived) -> 
     assert not (await node.archive.read_deletions(b"t", None, 9, NEVER)).range_gaps
 
 
-def test_gaps_of_leased_keys_stay_few_and_leave_out_settings() -> None:
+def test_merged_gaps_are_bounded_and_cover_leased_keys_but_not_settings() -> None:
     rng = random.Random(1)
     locks = [b"config/service-%d/lock" % number for number in range(3)]
     keys = [*locks, *(b"s/%x" % rng.getrandbits(60) for _ in range(2000)), b"\xff" * 200, b"long" * 99]
@@ -188,7 +188,7 @@ def test_gaps_of_leased_keys_stay_few_and_leave_out_settings() -> None:
         assert not any(gap.contains_key(setting) for gap in gaps)
 
 
-def test_all_recipes_and_plugins_give_way() -> None:
+def test_bookkeeping_prefixes_match_prefixes_of_all_recipes_and_plugins() -> None:
     package = Path(raftkv.__file__).parent
     paths = [*package.glob("client/recipes/**/*.py"), *package.glob("contrib/**/*.py")]
     sources = "".join(path.read_text() for path in paths)

@@ -1,4 +1,4 @@
-"""An archive survives errors that pass, gets back what it had to drop, and says what it lacks until then."""
+"""Tests for archive recovery: transient errors, refetching evicted history, and warnings about gaps."""
 
 from __future__ import annotations
 
@@ -40,19 +40,21 @@ def node(tmp_path: Path) -> Iterator[Archived]:
 
 @pytest.fixture
 def member(node: Archived, tmp_path: Path) -> Iterator[Member]:
-    """Makes a member that has applied the log of ``node`` so far."""
+    """A factory for members that have replayed the log of ``node``."""
     made: list[Archived] = []
 
     def member(max_bytes: int = 1 << 30) -> Archived:
         made.append(other := Archived(tmp_path / str(len(made)), max_bytes=max_bytes))
         for time_ms, data in node.log:
             other.machine.apply(time_ms, data)
-        other.wall_ms, other.time_ms, other.seq = node.wall_ms, node.time_ms, node.seq
+        other.wall_ms = node.wall_ms
+        other.time_ms = node.time_ms
+        other.seq = node.seq
         return other
 
     yield member
-    for each in made:
-        each.file.close()
+    for created in made:
+        created.file.close()
 
 
 def warnings(node: Archived) -> dict[str, str]:
@@ -71,21 +73,21 @@ def contents(node: Archived) -> list[Any]:
 
 @contextmanager
 def failing_commits(node: Archived, error: Exception) -> Iterator[None]:
-    """Lets each transaction fail at its end. The file can still be read."""
+    """Make every transaction fail just before it commits. The file stays readable."""
 
     @contextmanager
-    def changing() -> Iterator[None]:
+    def failing_transaction() -> Iterator[None]:
         with ArchiveFile._transaction(node.file):
             yield
             raise error
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(node.file, "_transaction", changing)
+        patch.setattr(node.file, "_transaction", failing_transaction)
         yield
 
 
 async def shortage(node: Archived, share: float) -> None:
-    """Leaves the archive this share of its size, and then frees the disk."""
+    """Shrink the archive to the fraction ``share`` of its size by limiting disk space, then free the disk."""
     await node.archive.flush()
     target_bytes = share * node.file.size_bytes
     for _ in range(10):
@@ -109,7 +111,9 @@ class FailedRead(apsw.IOError):
         (OSError(errno.EMFILE, "Too many open files"), "Too many open files"),
     ],
 )
-async def test_a_passing_error_erases_nothing(node: Archived, error: Exception, cause: str) -> None:
+async def test_transient_error_blocks_archive_without_losing_history(
+    node: Archived, error: Exception, cause: str
+) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     await node.archive.flush()
     with failing_commits(node, error):
@@ -127,19 +131,21 @@ async def test_a_passing_error_erases_nothing(node: Archived, error: Exception, 
 
 
 @pytest.mark.parametrize("kind", [apsw.SQLError, TypeError, msgspec.DecodeError])
-async def test_an_unknown_error_erases_nothing(node: Archived, kind: type[Exception]) -> None:
+async def test_unexpected_error_keeps_history_and_defers_purge_until_recovery(
+    node: Archived, kind: type[Exception]
+) -> None:
     node.run(Put(b"k", b"1"), Put(b"secret", b"hunter2"), Put(b"secret", b"new"), PurgeKeyHistory(b"other"))
     await node.archive.flush()
     tasks = [
-        asyncio.create_task(each())
-        for each in (node.archive.run_flush_loop, node.archive.run_scrub_on_error_loop)
+        asyncio.create_task(run_loop())
+        for run_loop in (node.archive.run_flush_loop, node.archive.run_scrub_on_error_loop)
     ]
     with failing_commits(node, kind("hunter2")):
         node.run(Put(b"k", b"2"))
         await advance(70_000)
         warning = warnings(node)["n1/archive_blocked"]
         assert all(
-            each in warning for each in (kind.__name__, "No purge is pending", "delete archive.sqlite")
+            text in warning for text in (kind.__name__, "No purge is pending", "delete archive.sqlite")
         )
         assert "hunter2" not in warning
         node.run(PurgeKeyHistory(b"secret"))
@@ -153,7 +159,7 @@ async def test_an_unknown_error_erases_nothing(node: Archived, kind: type[Except
         task.cancel()
 
 
-async def test_a_recurring_unknown_error_is_reported_although_writes_succeed(node: Archived) -> None:
+async def test_recurring_prune_error_stays_reported_although_flushes_succeed(node: Archived) -> None:
     node.run(Put(b"k", b"1"))
     await node.archive.flush()
     node.time_ms += 8 * DAY_MS
@@ -165,7 +171,7 @@ async def test_a_recurring_unknown_error_is_reported_although_writes_succeed(nod
         await advance(1000)
 
 
-async def test_a_full_disk_is_recognized_after_sqlite_has_rolled_back(node: Archived) -> None:
+async def test_full_disk_is_recognized_after_sqlite_rolls_back(node: Archived) -> None:
     await node.archive.flush()
     node.file._fetch_all("PRAGMA max_page_count = 1")
 
@@ -178,39 +184,41 @@ async def test_a_full_disk_is_recognized_after_sqlite_has_rolled_back(node: Arch
 
 
 @pytest.mark.parametrize("begin", ["BEGIN", "BEGIN EXCLUSIVE"])
-async def test_a_node_starts_while_a_tool_has_the_file_open(node: Archived, begin: str) -> None:
+async def test_archive_locked_at_startup_catches_up_after_unlock(node: Archived, begin: str) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     await node.archive.close()
     with closing(apsw.Connection(str(node.file.path))) as tool:
         tool.execute(f"{begin}; SELECT count(*) FROM changes").fetchall()
-        again = Archived(node.file.path, node.machine)
-        again.seq = node.seq
-        again.run(Put(b"k", b"3"))
-        again.trim()
-        await again.archive.flush()
-        assert "locked" in warnings(again)["n1/archive_blocked"]
+        restarted = Archived(node.file.path, node.machine)
+        restarted.seq = node.seq
+        restarted.run(Put(b"k", b"3"))
+        restarted.trim()
+        await restarted.archive.flush()
+        assert "locked" in warnings(restarted)["n1/archive_blocked"]
         with pytest.raises(TimedOut, match="locked"):
-            await again.values(1)
-    await again.archive.flush()
-    assert [await again.values(at) for at in (1, 2)] == [{b"k": b"1"}, {b"k": b"2"}]
-    again.file.close()
+            await restarted.values(1)
+    await restarted.archive.flush()
+    assert [await restarted.values(at) for at in (1, 2)] == [{b"k": b"1"}, {b"k": b"2"}]
+    restarted.file.close()
 
 
-async def test_an_unwritten_purge_is_served_to_no_client_and_no_member(node: Archived) -> None:
+async def test_pending_purge_blocks_history_reads_and_backfill_responses(node: Archived) -> None:
     node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"))
     await node.archive.flush()
     purged = node.run(PurgeKeyHistory(b"k"))
-    question = msgspec.msgpack.encode(backfill._BackfillRequest("cluster", 0, 2, 0, purged))
+    request = msgspec.msgpack.encode(backfill._BackfillRequest("cluster", 0, 2, 0, purged))
     with failing_commits(node, apsw.FullError()):
         with pytest.raises(TimedOut):
             await node.archive.read_key_history(b"k", 9, 9, NEVER)
-        assert await backfill.handle_backfill_request(node.archive, question) is None
+        assert await backfill.handle_backfill_request(node.archive, request) is None
     await node.archive.flush()
     assert b"hunter2" not in node.file.path.read_bytes()
-    assert await backfill.handle_backfill_request(node.archive, question)
+    assert await backfill.handle_backfill_request(node.archive, request)
 
 
-async def test_a_blocked_archive_takes_limited_memory(node: Archived, member: Member) -> None:
+async def test_blocked_archive_bounds_memory_and_refetches_dropped_changes(
+    node: Archived, member: Member
+) -> None:
     node.run(Put(b"secret", b"hunter2"), Put(b"secret", b"new"))
     await node.archive.flush()
     node.archive._error_guard._max_pending_bytes = 10_000
@@ -231,7 +239,9 @@ async def test_a_blocked_archive_takes_limited_memory(node: Archived, member: Me
 
 
 @pytest.mark.parametrize("is_freed", [True, False])
-async def test_changes_do_not_take_the_space_of_the_log(node: Archived, is_freed: bool) -> None:
+async def test_changes_wait_for_disk_space_and_are_dropped_after_timeout(
+    node: Archived, is_freed: bool
+) -> None:
     node.run(Put(b"k", bytes(500_000)), Delete(b"k"))
     node.archive.free_disk_bytes = 100_000
     await node.archive.flush()
@@ -246,7 +256,7 @@ async def test_changes_do_not_take_the_space_of_the_log(node: Archived, is_freed
 
 
 @pytest.mark.parametrize("is_log_waiting", [False, True])
-async def test_a_file_that_cannot_shrink_only_goes_if_the_log_waits(
+async def test_unprunable_archive_is_deleted_only_if_log_needs_space(
     node: Archived, member: Member, is_log_waiting: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.run(*[Put(b"k", bytes(1000))] * 5)
@@ -267,7 +277,7 @@ async def test_a_file_that_cannot_shrink_only_goes_if_the_log_waits(
     task.cancel()
 
 
-async def test_a_blockage_is_logged_once_although_small_writes_succeed(node: Archived) -> None:
+async def test_blocked_archive_is_logged_once_although_flushes_succeed(node: Archived) -> None:
     node.run(*[Put(b"k", bytes(1000))] * 5)
     await node.archive.flush()
     node.archive.free_disk_bytes = 0
@@ -277,14 +287,14 @@ async def test_a_blockage_is_logged_once_although_small_writes_succeed(node: Arc
                 await node.archive.prune()
             await node.archive.flush()
             await advance(1000)
-        assert [each["event"] for each in logs] == ["The archive is blocked, retrying"]
+        assert [entry["event"] for entry in logs] == ["The archive is blocked, retrying"]
         for _ in range(30):
             await node.archive.flush()
             await advance(1000)
-    assert [each["event"] for each in logs[1:]] == ["The archive has caught up"]
+    assert [entry["event"] for entry in logs[1:]] == ["The archive has caught up"]
 
 
-async def test_a_small_history_is_kept_on_a_full_disk(node: Archived) -> None:
+async def test_history_below_minimum_size_is_kept_on_full_disk(node: Archived) -> None:
     node.archive._min_bytes = 100_000
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     node.trim()
@@ -293,7 +303,7 @@ async def test_a_small_history_is_kept_on_a_full_disk(node: Archived) -> None:
 
 
 def write_a_mix(node: Archived, rng: random.Random) -> None:
-    """Busy and quiet keys, keys that give way, purges, and revisions of several pages."""
+    """Write hot, quiet and low-priority keys, purges, and revisions that span several pages."""
 
     def put() -> Put:
         key = rng.choice((b"a", b"b", b"quiet/%d" % rng.randrange(30), b"busy/%d" % rng.randrange(9)))
@@ -301,16 +311,16 @@ def write_a_mix(node: Archived, rng: random.Random) -> None:
 
     for _ in range(80):
         leased = Put(b"s/%d" % rng.randrange(5), rng.randbytes(2000), ttl_ms=DAY_MS)
-        several = Txn([], list({each.key: each for each in (put() for _ in range(9))}.values()), [])
-        node.run(PurgeKeyHistory(put().key) if rng.random() < 0.03 else rng.choice((put(), leased, several)))
+        txn = Txn([], list({command.key: command for command in (put() for _ in range(9))}.values()), [])
+        node.run(PurgeKeyHistory(put().key) if rng.random() < 0.03 else rng.choice((put(), leased, txn)))
 
 
 @pytest.mark.parametrize("share", [0.0, 0.5, 0.65, 0.9])
 @pytest.mark.parametrize("seed", spread(range(2), 2))
-async def test_what_was_dropped_is_fetched_again(
+async def test_evicted_history_is_refetched_once_disk_space_is_free(
     node: Archived, member: Member, monkeypatch: pytest.MonkeyPatch, seed: int, share: float
 ) -> None:
-    """The first member that is asked has gaps itself."""
+    """The first donor has gaps too."""
     monkeypatch.setattr(file, "_PAGE_BYTES", 7_000)
     write_a_mix(node, random.Random(seed))
     short = member()
@@ -323,7 +333,7 @@ async def test_what_was_dropped_is_fetched_again(
     await advance(3000)
     task.cancel()
     purged = {key for key, _, is_purged in contents(node)[2] if is_purged}
-    settings = [[each for each in contents(one)[3] if each[1] < b"busy/"] for one in (short, node)]
+    settings = [[row for row in contents(archived)[3] if row[1] < b"busy/"] for archived in (short, node)]
     assert settings[0] == settings[1]
     assert warnings(short) == {}
     if not any(key.startswith(b"busy/") for key in purged):
@@ -331,7 +341,7 @@ async def test_what_was_dropped_is_fetched_again(
 
 
 def free_the_disk_during(node: Archived, method: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ends the lack of space while the thread runs this method of the file."""
+    """End the disk shortage while the archive thread runs the given ArchiveFile method."""
     original = getattr(node.file, method)
 
     def freeing(*arguments: Any) -> Any:
@@ -341,7 +351,7 @@ def free_the_disk_during(node: Archived, method: str, monkeypatch: pytest.Monkey
     monkeypatch.setattr(node.file, method, freeing)
 
 
-async def test_space_that_is_freed_while_changes_are_removed_is_room(
+async def test_history_is_refetched_if_space_is_freed_during_eviction(
     node: Archived, member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.run(*[Put(b"k", bytes(3000))] * 60)
@@ -358,7 +368,7 @@ async def test_space_that_is_freed_while_changes_are_removed_is_room(
     assert contents(short) == contents(node)
 
 
-async def test_space_that_is_freed_while_a_gap_does_not_fit_is_room(
+async def test_history_is_refetched_if_space_is_freed_while_filling_gaps(
     node: Archived, member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.run(*[Put(b"k", bytes(3000))] * 60)
@@ -373,7 +383,7 @@ async def test_space_that_is_freed_while_a_gap_does_not_fit_is_room(
     assert contents(short) == contents(node)
 
 
-async def test_space_that_is_freed_while_the_backfill_gives_up_is_room(
+async def test_backfill_resumes_if_space_is_freed_while_aborting(
     node: Archived, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.run(*[Put(b"k", bytes(3000))] * 60)
@@ -389,32 +399,32 @@ async def test_space_that_is_freed_while_the_backfill_gives_up_is_room(
     new.file.close()
 
 
-async def test_what_does_not_fit_is_not_fetched_again_and_again(node: Archived, member: Member) -> None:
+async def test_history_over_size_limit_is_not_refetched(node: Archived, member: Member) -> None:
     write_a_mix(node, random.Random(0))
     small = member(max_bytes=150_000)
-    questions = []
+    requests = []
 
-    async def ask(_: NodeId, question: bytes) -> bytes:
-        questions.append(question)
-        return await backfill.handle_backfill_request(node.archive, question) or b""
+    async def send(_: NodeId, request: bytes) -> bytes:
+        requests.append(request)
+        return await backfill.handle_backfill_request(node.archive, request) or b""
 
     await small.archive.flush()
     await small.archive.prune()
-    task = asyncio.create_task(backfill.run_backfill_loop(small.archive, lambda: [NodeId("0")], ask))
+    task = asyncio.create_task(backfill.run_backfill_loop(small.archive, lambda: [NodeId("0")], send))
     await advance(10_000)
-    assert (questions, list(warnings(small))) == ([], ["n1/history_cut_short"])
+    assert (requests, list(warnings(small))) == ([], ["n1/history_cut_short"])
     task.cancel()
 
 
 @pytest.mark.parametrize("share", [0.0, 0.6])
-async def test_history_is_lost_until_a_member_has_it_again(
+async def test_history_lost_warning_clears_once_peer_regains_history(
     node: Archived, member: Member, share: float
 ) -> None:
     node.run(*[Put(b"k", bytes(3000))] * 60)
     one = member()
     other = member()
-    for each in (one, other):
-        await shortage(each, share)
+    for archived in (one, other):
+        await shortage(archived, share)
     tasks = [fetching(one, other)]
     await advance(1000)
     assert list(warnings(one)) == ["history_lost"]
@@ -426,7 +436,7 @@ async def test_history_is_lost_until_a_member_has_it_again(
         task.cancel()
 
 
-async def test_nothing_is_called_lost_while_a_member_is_down(node: Archived) -> None:
+async def test_history_is_not_reported_lost_while_member_is_down(node: Archived) -> None:
     node.run(*[Put(b"k", bytes(3000))] * 60)
     await shortage(node, 0.6)
     task = fetching(node, None)
@@ -435,7 +445,7 @@ async def test_nothing_is_called_lost_while_a_member_is_down(node: Archived) -> 
     task.cancel()
 
 
-async def test_a_new_member_does_not_take_expired_history_for_lost(node: Archived, tmp_path: Path) -> None:
+async def test_new_member_does_not_report_expired_history_as_lost(node: Archived, tmp_path: Path) -> None:
     """All changes have expired, but the last batch is new."""
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     node.wall_ms += 8 * DAY_MS
@@ -444,7 +454,8 @@ async def test_a_new_member_does_not_take_expired_history_for_lost(node: Archive
     await node.archive.flush()
     await node.archive.prune()
     new = Archived(tmp_path / "new", restored(node.machine))
-    new.wall_ms, new.time_ms = node.wall_ms, node.time_ms
+    new.wall_ms = node.wall_ms
+    new.time_ms = node.time_ms
     await new.archive.flush()
     task = fetching(new, node)
     await advance(1000)
@@ -453,7 +464,7 @@ async def test_a_new_member_does_not_take_expired_history_for_lost(node: Archive
     new.file.close()
 
 
-async def test_a_loss_is_remembered_until_it_would_have_expired(node: Archived) -> None:
+async def test_history_lost_warning_survives_restart_until_retention_ends(node: Archived) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     await node.archive.close()
     node.file.path.write_bytes(b"no database" * 1000)
@@ -466,26 +477,26 @@ async def test_a_loss_is_remembered_until_it_would_have_expired(node: Archived) 
     task.cancel()
     await node.archive.close()
 
-    again = Archived(node.file.path, restored(node.machine))
-    await again.archive.flush()
-    assert "damaged" in warnings(again)["history_lost"]
+    restarted = Archived(node.file.path, restored(node.machine))
+    await restarted.archive.flush()
+    assert "damaged" in warnings(restarted)["history_lost"]
     # Release 0.1.0 reads the first row, and accepts exactly these fields.
-    first = again.file._fetch_value("SELECT json FROM state")
-    assert (len(msgspec.json.decode(first, type=ArchiveFileMetadata)), again.file.state.version) == (8, 4)
-    again.wall_ms += 8 * DAY_MS
-    assert warnings(again) == {}
-    again.file.close()
+    first = restarted.file._fetch_value("SELECT json FROM state")
+    assert (len(msgspec.json.decode(first, type=ArchiveFileMetadata)), restarted.file.state.version) == (8, 4)
+    restarted.wall_ms += 8 * DAY_MS
+    assert warnings(restarted) == {}
+    restarted.file.close()
 
 
 def purge_and_overwrite(node: Archived) -> int:
-    """Returns the revision of the purge. Thinning the key out then makes its gap longer."""
+    """Purge a key, then make it hot, so that eviction extends its gap. Return the purge's revision."""
     purged = node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"), PurgeKeyHistory(b"k"))
     node.run(*[Put(b"k", b"%3000d" % number) for number in range(60)])
     return purged
 
 
 @pytest.mark.parametrize("has_room_at_once", [True, False])
-async def test_a_key_that_was_once_purged_is_fetched_again(
+async def test_evicted_history_of_previously_purged_key_is_refetched(
     node: Archived, member: Member, has_room_at_once: bool
 ) -> None:
     purge_and_overwrite(node)
@@ -502,43 +513,43 @@ async def test_a_key_that_was_once_purged_is_fetched_again(
     assert (contents(short), warnings(short)) == (contents(node), {})
 
 
-async def test_history_is_lost_if_all_members_thin_out_a_key_that_was_once_purged(
+async def test_history_is_reported_lost_if_all_peers_evict_previously_purged_key(
     node: Archived, member: Member, tmp_path: Path
 ) -> None:
     purge_and_overwrite(node)
     one = member()
     other = member()
-    for each in (one, other):
-        await shortage(each, 0.6)
+    for archived in (one, other):
+        await shortage(archived, 0.6)
     new = Archived(tmp_path / "new", restored(node.machine))
     await new.archive.flush()
     tasks = [fetching(one, other), fetching(new, other)]
     await advance(1000)
-    assert [list(warnings(each)) for each in (one, new)] == [["history_lost"]] * 2
+    assert [list(warnings(archived)) for archived in (one, new)] == [["history_lost"]] * 2
     tasks.append(fetching(other, node))
     await advance(1000)
-    assert [(contents(each), warnings(each)) for each in (one, new)] == [(contents(node), {})] * 2
+    assert [(contents(archived), warnings(archived)) for archived in (one, new)] == [(contents(node), {})] * 2
     for task in tasks:
         task.cancel()
     new.file.close()
 
 
-async def test_a_purge_that_is_applied_again_hides_no_later_loss(node: Archived) -> None:
+async def test_replayed_purge_does_not_hide_later_history_loss(node: Archived) -> None:
     purge_and_overwrite(node)
     await shortage(node, 0.6)
     await node.archive.close()
-    again = Archived(node.file.path)
+    restarted = Archived(node.file.path)
     for time_ms, data in node.log:
-        again.machine.apply(time_ms, data)
-    await again.archive.flush()
-    task = fetching(again)
+        restarted.machine.apply(time_ms, data)
+    await restarted.archive.flush()
+    task = fetching(restarted)
     await advance(1000)
     task.cancel()
-    assert list(warnings(again)) == ["history_lost"]
-    again.file.close()
+    assert list(warnings(restarted)) == ["history_lost"]
+    restarted.file.close()
 
 
-async def test_what_is_purged_after_it_was_thinned_out_is_not_lost(node: Archived) -> None:
+async def test_history_purged_after_eviction_is_not_reported_lost(node: Archived) -> None:
     node.run(*[Put(b"k", bytes(3000))] * 60)
     await shortage(node, 0.6)
     node.run(PurgeKeyHistory(b"k"))
@@ -549,10 +560,10 @@ async def test_what_is_purged_after_it_was_thinned_out_is_not_lost(node: Archive
     assert warnings(node) == {}
 
 
-async def test_a_member_keeps_the_versions_of_a_purged_key_that_another_has_thinned_out(
+async def test_backfill_keeps_post_purge_versions_that_donor_has_evicted(
     node: Archived, member: Member, tmp_path: Path
 ) -> None:
-    """Its snapshot ends with the last change before the purge."""
+    """The new member's snapshot ends with the last change before the purge."""
     node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"))
     new = Archived(tmp_path / "new", restored(node.machine))
     known = len(node.log)
@@ -574,31 +585,31 @@ async def test_a_member_keeps_the_versions_of_a_purged_key_that_another_has_thin
 
 
 @pytest.mark.parametrize("is_disk_full", [False, True])
-async def test_a_skipped_purge_is_named_until_the_history_is_back(
+async def test_missed_purge_is_reported_until_history_is_refetched(
     node: Archived, member: Member, is_disk_full: bool
 ) -> None:
     node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"), Put(b"other", b"1"), Put(b"other", b"2"))
     await node.archive.close()
     node.run(PurgeKeyHistory(b"k"))
-    again = Archived(node.file.path, restored(node.machine))
+    restarted = Archived(node.file.path, restored(node.machine))
     if is_disk_full:
-        with failing_commits(again, apsw.FullError()):
+        with failing_commits(restarted, apsw.FullError()):
             for _ in range(2):
-                await again.archive.flush()
-    await again.archive.flush()
-    assert b"hunter2" not in again.file.path.read_bytes()
-    assert "missed a purge" in warnings(again)["n1/history_missing"]
-    task = fetching(again, other := member())
+                await restarted.archive.flush()
+    await restarted.archive.flush()
+    assert b"hunter2" not in restarted.file.path.read_bytes()
+    assert "missed a purge" in warnings(restarted)["n1/history_missing"]
+    task = fetching(restarted, other := member())
     await advance(1000)
     task.cancel()
-    assert (contents(again), warnings(again)) == (contents(other), {})
-    again.file.close()
+    assert (contents(restarted), warnings(restarted)) == (contents(other), {})
+    restarted.file.close()
 
 
-async def test_the_change_at_the_end_of_a_purged_gap_gets_its_old_value_back(
+async def test_refetch_restores_old_value_of_change_at_end_of_purged_gap(
     node: Archived, member: Member
 ) -> None:
-    """The node fetches that change while it is still in the gap, and so empties it."""
+    """The node first fetches that change while the gap still covers it, and so clears its old value."""
     purged = purge_and_overwrite(node)
     whole = member()
     thinned = member()
@@ -613,14 +624,14 @@ async def test_the_change_at_the_end_of_a_purged_gap_gets_its_old_value_back(
     task = fetching(node, thinned, whole)
     await advance(3000)
     task.cancel()
-    for each in (node, whole):
-        each.trim()
+    for archived in (node, whole):
+        archived.trim()
     for revision in range(purged, node.store.revision):
         assert await node.values(revision) == await whole.values(revision)
     assert b"hunter2" not in node.file.path.read_bytes()
 
 
-async def test_an_archive_that_hangs_says_so_and_catches_up(tmp_path: Path) -> None:
+async def test_hung_archive_thread_is_reported_and_catches_up_after_resuming(tmp_path: Path) -> None:
     thread = MemoryWorker()
     node = Archived(tmp_path / "archive", thread=thread)
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
@@ -633,13 +644,13 @@ async def test_an_archive_that_hangs_says_so_and_catches_up(tmp_path: Path) -> N
         await advance(29_000)
         assert not reading.done()
         await advance(5_000)
-    assert [each["event"] for each in logs] == ["The archive is blocked, waiting"]
+    assert [entry["event"] for entry in logs] == ["The archive is blocked, waiting"]
     assert "doesn't respond" in warnings(node)["n1/archive_blocked"]
     assert "doesn't respond" in str(reading.exception())
     with pytest.raises(TimedOut, match="doesn't respond"):
         await node.values(1)
 
-    # Later changes stay where their memory is limited.
+    # Later changes stay in the bounded buffer, instead of piling up in the thread's queue.
     node.run(Put(b"k", b"3"))
     calls = len(thread.waiting)
     await node.archive.flush_unless_stalled()
@@ -652,7 +663,7 @@ async def test_an_archive_that_hangs_says_so_and_catches_up(tmp_path: Path) -> N
     node.file.close()
 
 
-async def test_writes_and_long_statements_show_progress(node: Archived) -> None:
+async def test_writes_and_long_statements_advance_progress_count(node: Archived) -> None:
     await node.archive.flush()
     steps = node.file.progress_count
     node.run(*[Put(b"k", b"v")] * 2_000)
@@ -663,7 +674,7 @@ async def test_writes_and_long_statements_show_progress(node: Archived) -> None:
     assert node.file.progress_count > steps + 1
 
 
-async def test_a_nearly_full_archive_does_not_take_purged_changes_for_missing(
+async def test_nearly_full_archive_does_not_report_purged_changes_as_missing(
     node: Archived, member: Member
 ) -> None:
     purge_and_overwrite(node)
@@ -683,7 +694,7 @@ async def test_a_nearly_full_archive_does_not_take_purged_changes_for_missing(
 
 
 @pytest.mark.parametrize(("has_room", "warning"), [(True, "history_lost"), (False, "n1/history_cut_short")])
-async def test_a_purge_of_what_is_missing_ends_the_warning(
+async def test_purging_key_with_evicted_history_clears_warning(
     node: Archived, has_room: bool, warning: str
 ) -> None:
     node.run(*[Put(b"k", bytes(3000))] * 60)

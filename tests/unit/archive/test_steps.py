@@ -1,4 +1,4 @@
-"""The archive works in bounded steps, and writes little, so that requests don't wait for it."""
+"""Tests that the archive works in bounded steps and writes little, so that it doesn't delay requests."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def write(archive: ArchiveFile, count: int, row_bytes: int = 50) -> None:
     """Add changes of the key ``k``, whose times are their revisions."""
     after = archive.state.current_span.until_revision
     row = bytes(row_bytes)
-    notes = [ChangeEvent([(at, b"k", row, row)], at, at, "") for at in range(after + 1, after + count + 1)]
-    archive.write(notes, after + count)
+    events = [ChangeEvent([(at, b"k", row, row)], at, at, "") for at in range(after + 1, after + count + 1)]
+    archive.write(events, after + count)
 
 
 @pytest.mark.parametrize(("count", "row_bytes", "rows"), [(450, 50, [200, 200, 50]), (5, 300_000, [2, 2, 1])])
-def test_a_statement_inserts_few_rows_and_bytes(
+def test_insert_statements_are_bounded_by_rows_and_bytes(
     archive: ArchiveFile, count: int, row_bytes: int, rows: list[int]
 ) -> None:
     inserted = []
@@ -48,9 +48,9 @@ def test_a_statement_inserts_few_rows_and_bytes(
     assert archive._fetch_value("SELECT count(*) FROM changes") == count
 
 
-def test_new_pages_do_not_pass_through_the_journal(archive: ArchiveFile) -> None:
+def test_new_pages_are_not_written_to_journal(archive: ArchiveFile) -> None:
     def other_bytes() -> int:
-        return sum(each.stat().st_size for each in archive.path.parent.iterdir() if each != archive.path)
+        return sum(path.stat().st_size for path in archive.path.parent.iterdir() if path != archive.path)
 
     with archive._transaction():
         write(archive, 200, 2000)
@@ -59,7 +59,7 @@ def test_new_pages_do_not_pass_through_the_journal(archive: ArchiveFile) -> None
     assert other_bytes() == 0
 
 
-def test_changes_are_removed_without_returning_each(archive: ArchiveFile) -> None:
+def test_expiry_and_eviction_do_not_fetch_each_deleted_row(archive: ArchiveFile) -> None:
     returned = []
 
     def trace(_: Any, row: Any) -> Any:
@@ -77,7 +77,7 @@ def test_changes_are_removed_without_returning_each(archive: ArchiveFile) -> Non
 
 
 @pytest.mark.parametrize(("limit", "value"), [("_STEP_ROWS", 4), ("_STEP_BYTES", 500)])
-def test_a_step_removes_few_rows_and_bytes(
+def test_deletion_steps_are_bounded_by_rows_and_bytes(
     archive: ArchiveFile, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
     monkeypatch.setattr(file, limit, value)
@@ -90,21 +90,21 @@ def test_a_step_removes_few_rows_and_bytes(
 
 
 @pytest.mark.parametrize("turn", [0.25, 0.75])
-async def test_a_node_writes_once_a_second_in_its_turn(
+async def test_flush_loop_writes_once_per_second_at_given_offset(
     tmp_path: Path, turn: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loop = asyncio.get_running_loop()
     node = Archived(tmp_path / "archive")
-    began_s = loop.time()
+    started_s = loop.time()
     written_s = []
-    monkeypatch.setattr(node.machine, "wall_clock", lambda: START_MS + int((loop.time() - began_s) * 1000))
+    monkeypatch.setattr(node.machine, "wall_clock", lambda: START_MS + int((loop.time() - started_s) * 1000))
     writing = asyncio.create_task(node.archive.run_flush_loop(lambda: turn))
     await asyncio.sleep(0.01)
     for _ in range(3):
         revision = node.run(Put(b"k", b"v"))
         while node.archive.state.current_span.until_revision < revision:  # noqa: ASYNC110 - time is virtual
             await asyncio.sleep(0.01)
-        written_s.append(loop.time() - began_s)
+        written_s.append(loop.time() - started_s)
     writing.cancel()
     node.file.close()
     assert written_s == pytest.approx([turn, 1 + turn, 2 + turn], abs=0.02)

@@ -1,4 +1,4 @@
-"""A file system that lacks hard links, locks or a directory's sync: a backup works, or names the lack."""
+"""Tests for backups on file systems without hard links, file locks or directory fsync."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.backup.files import failing_with
 
 
 @pytest.mark.parametrize("number", [errno.EPERM, errno.ENOTSUP, errno.ENOSYS])
-def test_without_hard_links_other_writers_wait_for_the_rename(
+def test_create_without_hard_links_renames_under_lock_and_never_overwrites(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     rename = os.rename
@@ -40,12 +40,12 @@ def test_without_hard_links_other_writers_wait_for_the_rename(
     assert bucket.read("one") == b"first"
     assert list(tmp_path.iterdir()) == [tmp_path / "one"]
 
-    # The lock has ended.
+    # The lock has been released.
     fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
     os.close(other)
 
 
-def test_without_hard_links_a_failed_lookup_replaces_nothing(
+def test_create_without_hard_links_does_not_overwrite_if_stat_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bucket = BackupBucket.from_url(str(tmp_path))
@@ -59,7 +59,9 @@ def test_without_hard_links_a_failed_lookup_replaces_nothing(
     assert bucket.read("one") == b"first"
 
 
-def test_a_lack_of_locks_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_error_names_missing_file_lock_support(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(fcntl, "flock", failing_with(errno.ENOTSUP))
     unused: Any = pytest.fail
     with pytest.raises(BackupError, match="has no file locks"):
@@ -75,7 +77,7 @@ def test_a_lack_of_locks_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.parametrize("number", [errno.EINVAL, errno.EIO])
 @pytest.mark.parametrize("kind", ["single", "continuous", "receipt"])
-def test_a_directory_need_not_support_a_sync_but_must_not_fail_in_it(
+def test_unsupported_directory_fsync_is_ignored_but_io_error_raises(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, number: int
 ) -> None:
     def fsync(descriptor: int) -> None:

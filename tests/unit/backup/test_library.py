@@ -1,4 +1,4 @@
-"""Programs check and restore backups with ``raftkv.backup``, without the command line."""
+"""Tests for ``raftkv.backup``, the Python API that verifies and restores backups."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
-def test_a_backup_is_checked_and_restored(
+def test_verify_and_restore_return_backup_summary_without_printing(
     file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    found = backup.verify(file)
+    summary = backup.verify(file)
     restored = backup.restore(str(file), str(tmp_path / "n1"), node_id="n1", cluster=CLUSTER, bump_revision=7)
     assert capsys.readouterr() == ("", "")
-    assert (found["keys"], found["bytes"], restored["backup"]) == (KEYS, file.stat().st_size, found)
+    assert (summary["keys"], summary["bytes"], restored["backup"]) == (KEYS, file.stat().st_size, summary)
     assert seen(started(tmp_path / "n1").machine) == (KEYS + 7, seen(sample())[1])
 
 
-def test_each_step_reports_its_progress_until_it_is_complete(file: Path, tmp_path: Path) -> None:
+def test_restore_reports_monotonic_progress_until_each_step_completes(file: Path, tmp_path: Path) -> None:
     calls: list[tuple[str, int, int | None]] = []
     backup.restore(
         file, tmp_path / "n1", node_id="n1", cluster=CLUSTER, progress=lambda *call: calls.append(call)
@@ -45,7 +45,7 @@ def test_each_step_reports_its_progress_until_it_is_complete(file: Path, tmp_pat
         assert step[-1][0] == step[-1][1]
 
 
-def test_every_failure_is_a_backup_error(file: Path, tmp_path: Path) -> None:
+def test_invalid_arguments_and_bad_files_raise_backup_error(file: Path, tmp_path: Path) -> None:
     with pytest.raises(backup.BackupError, match="No such file"):
         backup.verify(tmp_path / "missing")
     with pytest.raises(backup.BackupError, match="is a file, with a single moment"):
@@ -64,7 +64,9 @@ def test_every_failure_is_a_backup_error(file: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("cluster", ["", "n1", "n1=a", "n2=a:1", "n1=a:1,n1=a:2", "n1=a:1,n2=a:1"])
-def test_errors_name_arguments_and_not_options(file: Path, tmp_path: Path, cluster: str) -> None:
+def test_invalid_cluster_error_names_argument_not_cli_option(
+    file: Path, tmp_path: Path, cluster: str
+) -> None:
     with pytest.raises(backup.BackupError, match="cluster") as raised:
         backup.restore(file, tmp_path / "n1", node_id="n1", cluster=cluster)
     assert "--" not in str(raised.value)

@@ -1,4 +1,4 @@
-"""Repeated backups in a directory: their names, when they are due, and which ones are deleted."""
+"""Tests for scheduled backups: file names, due times, retries and rotation."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Stopped(Exception):
 
 
 class Clock:
-    """Sleeping only moves the time, up to ``end``."""
+    """A clock whose ``sleep`` only advances the time, and raises ``Stopped`` at ``end``."""
 
     def __init__(self, end: datetime) -> None:
         self.now = NOON
@@ -44,43 +44,49 @@ class Clock:
 
 def repeat_until_stopped(save: Callable[[Path], None], directory: Path, keep: int) -> list[str]:
     """Back up every hour. Returns the messages and the warnings."""
-    said: list[str] = []
+    messages: list[str] = []
     with pytest.raises(Stopped):
         run_backup_schedule(
-            save, directory, HOUR_S, keep, exit_if_signaled=lambda: None, inform=said.append, warn=said.append
+            save,
+            directory,
+            HOUR_S,
+            keep,
+            exit_if_signaled=lambda: None,
+            inform=messages.append,
+            warn=messages.append,
         )
-    return said
+    return messages
 
 
 def snapshot(cluster: str, index: int = 7) -> bytes:
-    """Of the cluster whose id is the digit ``cluster``, repeated."""
+    """Return an empty snapshot of the cluster whose id is the digit ``cluster``, repeated."""
     owner = OwningNode(cluster_id=cluster * 16, node_id=OWNER.node_id)
     encoder = SnapshotEncoder(owner, SnapshotMeta(Index(index), BACKED_UP.term, 0))
     return encoder.encode_header(b"") + encoder.encode_trailer()
 
 
 def add(directory: Path, data: bytes | dict[str, bytes]) -> Path:
-    """The next backup in ``directory``: a snapshot, or those of several groups."""
+    """Write the next backup in ``directory``: a single snapshot, or one per group."""
     path = next_backup_path(directory, NOON)
     path.write_bytes(data if isinstance(data, bytes) else tar_file(directory, **data).read_bytes())
     return path
 
 
-def test_names_sort_by_time_even_if_the_clock_is_set_back(tmp_path: Path) -> None:
+def test_backup_names_keep_increasing_if_clock_is_set_back(tmp_path: Path) -> None:
     first = next_backup_path(tmp_path, NOON)
     assert first.name == "raftkv-20260301T120000Z.snap"
     first.touch()
     assert next_backup_path(tmp_path, NOON - timedelta(days=3)).name == "raftkv-20260301T120001Z.snap"
 
 
-def test_the_next_one_is_due_an_interval_after_the_newest(tmp_path: Path) -> None:
+def test_next_backup_is_due_one_interval_after_newest(tmp_path: Path) -> None:
     assert seconds_until_next_backup(tmp_path, NOON, HOUR_S) == 0
     next_backup_path(tmp_path, NOON).touch()
     for passed_s, due_s in ((0, 3600), (600, 3000), (3600, 0), (10_000, 0), (-86_400, 3600)):
         assert seconds_until_next_backup(tmp_path, NOON + timedelta(seconds=passed_s), HOUR_S) == due_s
 
 
-def test_only_the_oldest_backups_are_deleted(tmp_path: Path) -> None:
+def test_rotation_deletes_oldest_backups_and_ignores_other_files(tmp_path: Path) -> None:
     others = {"raftkv-monday.snap", "raftkv-20200101T000000Z.snap.tmp", "a.snap", ".lock"}
     for name in others:
         (tmp_path / name).write_bytes(snapshot("a"))
@@ -90,7 +96,7 @@ def test_only_the_oldest_backups_are_deleted(tmp_path: Path) -> None:
         assert {path.name for path in tmp_path.iterdir()} == others | {path.name for path in left}
 
 
-def test_two_commands_do_not_delete_the_backups_of_each_other(tmp_path: Path) -> None:
+def test_rotation_keeps_newer_backup_written_by_concurrent_command(tmp_path: Path) -> None:
     first = add(tmp_path, snapshot("a"))
     second = add(tmp_path, snapshot("a"))
     rotate_backups(tmp_path, first, 1, pytest.fail)
@@ -121,7 +127,7 @@ C = snapshot("c")
         pytest.param(b"", A, "unreadable", id="empty"),
     ],
 )
-def test_a_backup_is_deleted_only_for_one_that_continues_it(
+def test_rotation_keeps_and_warns_about_backup_that_is_not_superseded(
     old: bytes | dict[str, bytes],
     new: bytes | dict[str, bytes],
     warning: str,
@@ -132,16 +138,18 @@ def test_a_backup_is_deleted_only_for_one_that_continues_it(
         last = add(tmp_path, new)
         warnings: list[str] = []
         rotate_backups(tmp_path, last, 1, warnings.append)
-        said = "\n".join(warnings)
+        output = "\n".join(warnings)
         assert sorted(tmp_path.glob("raftkv-*")) == [first] * bool(warning) + [last]
-        assert (warning in said and first.name in said) if warning else not said
+        assert (warning in output and first.name in output) if warning else not output
 
 
-def test_a_failure_is_reported_and_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_backup_is_reported_and_retried_with_backoff(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     clock = Clock(NOON + timedelta(hours=4.5))
     monkeypatch.setattr(schedule.time, "sleep", clock.sleep)
     monkeypatch.setattr(schedule, "_utc_now", lambda: clock.now)
-    (tmp_path / "raftkv-20260101T000000Z.snap.tmp").touch()  # of a process that was killed
+    (tmp_path / "raftkv-20260101T000000Z.snap.tmp").touch()  # left by a killed process
     tries: list[str] = []
 
     def save(path: Path) -> None:
@@ -150,9 +158,9 @@ def test_a_failure_is_reported_and_tried_again(tmp_path: Path, monkeypatch: pyte
             raise BackupError("no quorum")
         path.write_bytes(A)
 
-    said = repeat_until_stopped(save, tmp_path, keep=2)
+    messages = repeat_until_stopped(save, tmp_path, keep=2)
     assert tries == ["12:00", "13:00", "13:01", "13:03", "13:07", "14:07", "15:07", "16:07"]
-    assert [line.partition("Next")[2] for line in said] == [
+    assert [line.partition("Next")[2] for line in messages] == [
         " attempt in 0:01:00",
         " attempt in 0:02:00",
         " attempt in 0:04:00",
@@ -161,7 +169,7 @@ def test_a_failure_is_reported_and_tried_again(tmp_path: Path, monkeypatch: pyte
     assert kept == ["raftkv-20260301T150700Z.snap", "raftkv-20260301T160700Z.snap"]
 
 
-def test_a_listing_that_lacks_the_backups_does_not_hasten_the_next(
+def test_schedule_warns_and_keeps_interval_if_listing_omits_new_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = Clock(NOON + timedelta(hours=1.5))
@@ -174,10 +182,10 @@ def test_a_listing_that_lacks_the_backups_does_not_hasten_the_next(
         path.write_bytes(A)
 
     warnings = repeat_until_stopped(save, tmp_path, keep=1)
-    assert ["lacks raftkv-20260301T1" in each for each in warnings] == [True, True]
+    assert ["lacks raftkv-20260301T1" in warning for warning in warnings] == [True, True]
 
 
-def test_a_clock_that_was_ahead_delays_no_retry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_future_dated_backup_does_not_delay_retry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(NOON + timedelta(hours=1.5))
     monkeypatch.setattr(schedule.time, "sleep", clock.sleep)
     monkeypatch.setattr(schedule, "_utc_now", lambda: clock.now)

@@ -1,4 +1,4 @@
-"""When the parts of a backup cover a sharded store, and how each group is restored from them."""
+"""Tests for backups of a sharded store: shard coverage, verification, and restoring each group."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def groups(loop: MemoryLoop) -> Iterator[Groups]:
 
 @pytest.fixture
 def file(groups: Groups, tmp_path: Path) -> Path:
-    """A backup that g2 was asked for, so that its part comes first."""
+    """A backup that was requested from g2, so that g2's part comes first."""
     (directory := tmp_path / "parts").mkdir()
     return tar_file(directory, g2=snapshot_of(groups.other), g1=snapshot_of(groups.home))
 
@@ -63,7 +63,7 @@ def restored_keys(file: Path, directory: Path, *options: str) -> list[str]:
 
 
 class Moment(NamedTuple):
-    """What a group has of the shard from the time ``begin`` to ``end``. The key's value is a time."""
+    """A group's state of the shard from time ``begin`` to ``end``. The key's value is its write time."""
 
     begin: int
     end: int
@@ -72,14 +72,14 @@ class Moment(NamedTuple):
     value: int | None
 
 
-async def test_parts_of_any_moments_have_all_earlier_writes_or_are_refused() -> None:
+async def test_parts_taken_during_moves_contain_all_earlier_writes_or_are_rejected() -> None:
     """The shard moves around, and its key is written whenever a group begins to serve it."""
     store = ShardedStore()
     await store.begin()
-    moments: dict[str, list[Moment]] = {name: [] for name in store.services}
+    intervals: dict[str, list[Moment]] = {name: [] for name in store.services}
     written: list[int] = []  # at each time, the value that was acknowledged last
 
-    def look() -> bool:
+    def record_states() -> bool:
         now = len(written)
         table_epoch = store.table.owners[SHARD].epoch
         written.append(written[-1] if written else 0)
@@ -88,47 +88,49 @@ async def test_parts_of_any_moments_have_all_earlier_writes_or_are_refused() -> 
             shards = service.machine.shards
             assert shards is not None
             held = shards.local_shards[SHARD]
-            if held.stage is ShardStage.SERVING and not (moments[name] and moments[name][-1].held == held):
+            if held.stage is ShardStage.SERVING and not (
+                intervals[name] and intervals[name][-1].held == held
+            ):
                 machine.store.put(KEY.encode(), b"%d" % now, None)
                 written[now] = now
             item = machine.store.get(KEY.encode())
             state = held, table_epoch * (name == "g1"), item and int(item.value)
-            if moments[name] and moments[name][-1][2:] == state:
-                moments[name][-1] = moments[name][-1]._replace(end=now)
+            if intervals[name] and intervals[name][-1][2:] == state:
+                intervals[name][-1] = intervals[name][-1]._replace(end=now)
             else:
-                moments[name].append(Moment(now, now, *state))
+                intervals[name].append(Moment(now, now, *state))
         return False
 
-    store.fails = look
+    store.fails = record_states
     for group in ("g2", "g3", "g2", "g1"):
         await store.admins["g1"].move_shard(SHARD, group, store.deadline)
         await store.settle()
     accepted = set()
-    refused = 0
-    for parts in product(*moments.values()):
+    rejected = 0
+    for parts in product(*intervals.values()):
         source = find_part_for_shard([part.held for part in parts], parts[0].table_epoch)
         first = min(part.end for part in parts)  # the latest time at which the backup may have begun
         if source is None:
             assert max(part.begin for part in parts) > first, "parts of one moment are always complete"
-            refused += 1
+            rejected += 1
         else:
             assert (parts[source].value or 0) >= written[first], parts
             accepted.add(parts[source].held.stage)
-    assert (accepted, refused > 0) == ({ShardStage.SERVING, ShardStage.FROZEN}, True)
+    assert (accepted, rejected > 0) == ({ShardStage.SERVING, ShardStage.FROZEN}, True)
 
 
 # -- verify ------------------------------------------------------------------------------------------------
 
 
-def test_a_key_in_two_parts_counts_once(groups: Groups, tmp_path: Path) -> None:
+def test_verify_counts_key_present_in_two_parts_once(groups: Groups, tmp_path: Path) -> None:
     g2 = snapshot_of(groups.other)
     groups.move("g1")
-    found = verify(tar_file(tmp_path, g1=snapshot_of(groups.home), g2=g2))
-    shares = [(group["group"], group["shards"], group["keys"]) for group in found["groups"]]
-    assert (found["keys"], shares) == (2, [("g1", 256, 2), ("g2", 0, 0)])
+    summary = verify(tar_file(tmp_path, g1=snapshot_of(groups.home), g2=g2))
+    shares = [(group["group"], group["shards"], group["keys"]) for group in summary["groups"]]
+    assert (summary["keys"], shares) == (2, [("g1", 256, 2), ("g2", 0, 0)])
 
 
-def test_verify_needs_all_groups_and_shards(groups: Groups, tmp_path: Path) -> None:
+def test_verify_fails_if_group_or_shard_is_missing(groups: Groups, tmp_path: Path) -> None:
     g1 = snapshot_of(groups.home)
     g2 = snapshot_of(groups.other)
     groups.move("g1")
@@ -142,20 +144,20 @@ def test_verify_needs_all_groups_and_shards(groups: Groups, tmp_path: Path) -> N
         assert (result.exit_code, problem in result.output) == (1, True), result.output
 
 
-def test_a_group_that_waits_for_its_confirmation_covers_nothing(groups: Groups, tmp_path: Path) -> None:
-    """The home cluster lists a restored group before it tells it which shards it still owns."""
+def test_verify_rejects_part_of_unconfirmed_restored_group(groups: Groups, tmp_path: Path) -> None:
+    """The home cluster lists a restored group before that group learns which shards it still owns."""
     service = groups.other.service
     encoder = SnapshotEncoder(OwningNode(cluster_id=service.cluster_id, node_id=OWNER.node_id), BACKED_UP)
-    pieces = [
+    chunks = [
         encoder.encode_header(b""),
         *map(encoder.encode_chunk, convert_for_new_cluster(service.machine.export(), 10**6)),
     ]
-    path = tar_file(tmp_path, g1=snapshot_of(groups.home), g2=b"".join([*pieces, encoder.encode_trailer()]))
+    path = tar_file(tmp_path, g1=snapshot_of(groups.home), g2=b"".join([*chunks, encoder.encode_trailer()]))
     result = run("snapshot", "verify", path)
     assert (result.exit_code, "group g2 wasn't confirmed" in result.output) == (1, True)
 
 
-def test_damage_is_found_and_spares_the_parts_before_it(file: Path, tmp_path: Path) -> None:
+def test_corrupt_part_is_detected_and_earlier_part_stays_restorable(file: Path, tmp_path: Path) -> None:
     with tarfile.open(file) as packed:
         last = packed.getmembers()[-1]
     intact = file.read_bytes()
@@ -171,7 +173,7 @@ def test_damage_is_found_and_spares_the_parts_before_it(file: Path, tmp_path: Pa
 # -- restore -----------------------------------------------------------------------------------------------
 
 
-def test_the_first_group_is_restored_by_default(file: Path, tmp_path: Path) -> None:
+def test_restore_uses_first_group_unless_group_option_selects_another(file: Path, tmp_path: Path) -> None:
     assert restored_keys(file, tmp_path / "default") == [KEY]
     assert restored_keys(file, tmp_path / "g1", "--group", "g1") == [STAYS]
     result = restore(file, tmp_path / "g3", "--group", "g3")
@@ -179,7 +181,7 @@ def test_the_first_group_is_restored_by_default(file: Path, tmp_path: Path) -> N
     assert not (tmp_path / "g3").exists()
 
 
-def test_restore_and_recover_say_how_to_confirm(file: Path, tmp_path: Path) -> None:
+def test_restore_and_recover_print_shards_confirm_command(file: Path, tmp_path: Path) -> None:
     restored = restore(file, tmp_path / "old", cluster="n1=127.0.0.1:9001")
     started(tmp_path / "old")
     new = ("--new-data-dir", tmp_path / "new", "--id", "n1", "--cluster", "n1=127.0.0.1:9001")
@@ -189,7 +191,7 @@ def test_restore_and_recover_say_how_to_confirm(file: Path, tmp_path: Path) -> N
         assert "Add --group NAME=URLS for each other group" in result.output
 
 
-def test_the_snapshot_of_one_group_says_so(groups: Groups, tmp_path: Path) -> None:
+def test_verify_and_restore_report_that_snapshot_has_only_one_group(groups: Groups, tmp_path: Path) -> None:
     path = tmp_path / "g2.snap"
     path.write_bytes(snapshot_of(groups.other))
     for result in (run("snapshot", "verify", path), restore(path, tmp_path / "g2", "--group", "g2")):

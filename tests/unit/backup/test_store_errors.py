@@ -1,4 +1,4 @@
-"""Responses of S3 that the test server doesn't send are explained, too."""
+"""Tests for the translation of S3 errors that the test server never sends."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ WRONG_REGION = "<Message>The region 'us-east-1' is wrong; expecting 'eu-west-1'<
         ("SlowDown", "<Message>Reduce your rate.</Message>", "https://s3.example reports SlowDown: Reduce"),
     ],
 )
-def test_a_response_becomes_a_sentence(code: str, rest: str, wanted: str) -> None:
+def test_s3_error_response_is_explained_without_xml(code: str, rest: str, wanted: str) -> None:
     text = f"GET https://s3.example/a - status code: 400:\n<Error><Code>{code}</Code>{rest}</Error>"
     assert wanted in explain_error(text)
     assert "<" not in explain_error(text)
@@ -35,7 +35,9 @@ def test_a_response_becomes_a_sentence(code: str, rest: str, wanted: str) -> Non
         ("HttpError { InvalidCertificate(UnknownIssuer) }", False),
     ],
 )
-def test_only_outages_are_transient(text: str, is_transient: bool) -> None:
+def test_timeout_and_throttling_are_transient_but_access_and_tls_errors_are_not(
+    text: str, is_transient: bool
+) -> None:
     with pytest.raises(BackupError) as raised, translate_store_errors("s3://a/b"):
         raise OSError(text)
     assert isinstance(raised.value, DestinationUnavailable) == is_transient

@@ -1,4 +1,4 @@
-"""One duration means the same to Python, REST and the command line."""
+"""Tests for parsing durations and sizes, in Python arguments and CLI options."""
 
 from __future__ import annotations
 
@@ -20,28 +20,30 @@ from raftkv.config import Config
         (timedelta(minutes=1), 60_000), (0, 0), (0.0001, 0), ("1.5d", 129_600_000),
     ],
 )  # fmt: skip
-def test_forms(duration: Any, ms: int) -> None:
+def test_numbers_strings_and_timedeltas_convert_to_milliseconds(duration: Any, ms: int) -> None:
     assert to_milliseconds(duration) == ms
 
 
 @pytest.mark.parametrize("wrong", ["", "5 s", "1w", "-1s", b"5s", True, None, float("nan"), 10**400], ids=str)
-def test_anything_else_is_rejected(wrong: Any) -> None:
+def test_malformed_duration_is_rejected(wrong: Any) -> None:
     with pytest.raises(ValueError, match="not a duration: use seconds, or a number with one unit"):
         to_seconds(wrong)
 
 
 @pytest.mark.parametrize("negative", [-1, timedelta(-1)], ids=str)
-def test_a_negative_one_is_rejected(negative: Any) -> None:
+def test_negative_duration_is_rejected(negative: Any) -> None:
     with pytest.raises(ValueError, match="not a duration: it can't be negative"):
         to_seconds(negative)
 
 
-def test_a_deadline_that_has_passed_is_no_error() -> None:
+def test_to_timeout_s_clamps_negative_to_zero_and_preserves_none() -> None:
     assert (to_timeout_s(-0.5), to_timeout_s(None), to_timeout_s("2s")) == (0.0, None, 2.0)
 
 
 @pytest.mark.parametrize(("text", "found_s"), [("30", 30.0), ("500ms", 0.5), ("2m", 120.0), ("5x", None)])
-def test_keep_alive_is_one(text: str, found_s: float | None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keep_alive_option_is_parsed_as_duration(
+    text: str, found_s: float | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     started: list[Config] = []
     monkeypatch.setattr("raftkv.server.process.serve", started.append)
     monkeypatch.setattr("raftkv.base.logs.configure_logging", lambda *arguments, **named: None)
@@ -54,7 +56,9 @@ def test_keep_alive_is_one(text: str, found_s: float | None, monkeypatch: pytest
     ("text", "found_bytes"),
     [("0", 0), ("2000000", 2_000_000), ("1.5GiB", 3 << 29), ("2gb", 2 * 10**9), ("2G", None), ("512", None)],
 )
-def test_sizes_have_units(text: str, found_bytes: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_bytes_option_accepts_units_and_rejects_ambiguous_sizes(
+    text: str, found_bytes: int | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     started: list[Config] = []
     monkeypatch.setattr("raftkv.server.process.serve", started.append)
     monkeypatch.setattr("raftkv.base.logs.configure_logging", lambda *arguments, **named: None)
@@ -64,16 +68,16 @@ def test_sizes_have_units(text: str, found_bytes: int | None, monkeypatch: pytes
     assert ("512MiB" in result.stderr) == (found_bytes is None)
 
 
-def test_backups_are_retained_for_days(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_every_and_retain_options_accept_minutes_and_days(monkeypatch: pytest.MonkeyPatch) -> None:
     given: list[Any] = []
     monkeypatch.setattr(
         "raftkv.cli.backup.backup._run_continuous_backup", lambda *_, **options: given.append(options)
     )
     CliRunner().invoke(main, ["backup", "--follow", "there", "--every", "90m", "--retain", "30d"])
-    assert [(each["every_s"], each["retain_s"]) for each in given] == [(5400, 30 * 86_400)]
+    assert [(call["every_s"], call["retain_s"]) for call in given] == [(5400, 30 * 86_400)]
 
 
 @pytest.mark.parametrize("line", ["put a b --ttl 0", "get a --max-staleness 0", "lease grant 0.1ms"])
-def test_no_time_at_all_is_a_usage_error(line: str) -> None:
+def test_cli_duration_below_one_millisecond_is_usage_error(line: str) -> None:
     result = CliRunner().invoke(main, line.split())
     assert (result.exit_code, "at least 1ms" in result.output) == (2, True)

@@ -1,4 +1,4 @@
-"""A coroutine that is started eagerly behaves as in a task, but begins at once."""
+"""Tests for start_eagerly, which runs a coroutine like a task but starts it immediately."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ async def note_steps(steps: list[str], gate: asyncio.Future[None]) -> None:
         steps.append("ended")
 
 
-async def test_work_that_does_not_wait_needs_no_task() -> None:
+async def test_coroutine_that_never_suspends_completes_without_task() -> None:
     steps: list[str] = []
     gate = asyncio.get_running_loop().create_future()
     gate.set_result(None)
@@ -27,8 +27,10 @@ async def test_work_that_does_not_wait_needs_no_task() -> None:
 
 @pytest.mark.parametrize("passes", [0, 3])
 @pytest.mark.parametrize("end", ["result", "error", "cancellation"])
-async def test_a_task_does_the_rest(end: str, passes: int) -> None:
-    """Without a pass of the event loop, the wait ends before the task's first step."""
+async def test_suspended_coroutine_continues_in_task_until_result_error_or_cancel(
+    end: str, passes: int
+) -> None:
+    """With no event loop iteration in between, the wait ends before the task's first step."""
     steps: list[str] = []
     gate = asyncio.get_running_loop().create_future()
     task = start_eagerly(note_steps(steps, gate))
@@ -48,7 +50,7 @@ async def test_a_task_does_the_rest(end: str, passes: int) -> None:
     assert task.cancelled() or task.exception() is gate.exception()
 
 
-async def test_work_may_wait_for_the_next_pass() -> None:
+async def test_coroutine_that_yields_with_sleep_zero_completes_in_task() -> None:
     task = start_eagerly(asyncio.sleep(0))
     assert task is not None
     await task

@@ -1,4 +1,4 @@
-"""The events that a node reports to the dashboard."""
+"""Tests for RecentEventLog, the events that a node reports to the dashboard."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from unittest.mock import patch
 from raftkv.base.recent_events import RecentEventLog
 
 
-def test_event_keeps_the_wall_time_at_which_it_happened() -> None:
+def test_reported_event_keeps_its_original_wall_time() -> None:
     async def check() -> None:
         events = RecentEventLog()
         with patch("time.time", return_value=100.0):

@@ -1,4 +1,4 @@
-"""Repeated warnings are summed up."""
+"""Tests for the deduplication of repeated warnings and errors in the log."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftkv.base.logs import deduplicate_logs, get_logger
 logger = get_logger("raftkv.test")
 
 
-async def test_a_lasting_warning_takes_a_line_each_minute(caplog: pytest.LogCaptureFixture) -> None:
+async def test_repeated_warning_is_summarized_once_per_minute(caplog: pytest.LogCaptureFixture) -> None:
     with deduplicate_logs():
         await asyncio.sleep(0.5)
         for second in range(150):
@@ -24,10 +24,10 @@ async def test_a_lasting_warning_takes_a_line_each_minute(caplog: pytest.LogCapt
         "Slow ms=119 repeats=60",
         "Slow ms=149 repeats=30",
     ]
-    assert {(each.name, each.levelname) for each in caplog.records} == {("raftkv.test", "WARNING")}
+    assert {(record.name, record.levelname) for record in caplog.records} == {("raftkv.test", "WARNING")}
 
 
-async def test_a_warning_is_news_again_after_a_quiet_minute(caplog: pytest.LogCaptureFixture) -> None:
+async def test_repeated_message_is_logged_again_after_quiet_period(caplog: pytest.LogCaptureFixture) -> None:
     with deduplicate_logs():
         for _ in range(5):
             logger.error("Lost")
@@ -36,7 +36,9 @@ async def test_a_warning_is_news_again_after_a_quiet_minute(caplog: pytest.LogCa
         assert caplog.messages == ["Lost", "Lost", "Lost", "Lost repeats=2", "Lost"]
 
 
-async def test_other_details_and_exceptions_are_news(caplog: pytest.LogCaptureFixture) -> None:
+async def test_different_fields_and_exception_types_are_deduplicated_separately(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     with deduplicate_logs():
         for peer in ["n2"] * 10 + ["n3"]:
             logger.warning("Unreachable", peer=peer)
@@ -52,7 +54,7 @@ async def test_other_details_and_exceptions_are_news(caplog: pytest.LogCaptureFi
     ]
 
 
-async def test_details_that_always_differ_do_not_fill_the_log(caplog: pytest.LogCaptureFixture) -> None:
+async def test_warnings_with_ever_changing_fields_are_still_capped(caplog: pytest.LogCaptureFixture) -> None:
     with deduplicate_logs():
         for port in range(1_000):
             logger.warning("Rejected", remote=f"127.0.0.1:{port}")
@@ -60,7 +62,7 @@ async def test_details_that_always_differ_do_not_fill_the_log(caplog: pytest.Log
     assert caplog.messages[-1] == "Rejected remote=127.0.0.1:999 repeats=977"
 
 
-async def test_information_is_never_held_back(caplog: pytest.LogCaptureFixture) -> None:
+async def test_info_messages_are_not_deduplicated(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO", "raftkv"), deduplicate_logs():
         for _ in range(10):
             logger.info("Snapshot taken")

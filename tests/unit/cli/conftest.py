@@ -16,7 +16,7 @@ from tests.support.virtual_time import MemoryLoop
 
 @pytest.fixture
 def command_loop(loop: MemoryLoop) -> Iterator[MemoryLoop]:
-    """The loop on which commands run. The logs of its nodes stay out of their output."""
+    """The event loop that runs commands. Node logs are captured, to keep them out of command output."""
     with pytest.MonkeyPatch.context() as patch, capture_logs():
         block_on(loop, patch)
         yield loop
@@ -30,7 +30,7 @@ def node(command_loop: MemoryLoop) -> Iterator[RestNode]:
 
 @pytest.fixture
 def start_node(command_loop: MemoryLoop) -> Iterator[StartNode]:
-    """Starts a node that records its requests, with a fault or without."""
+    """A factory for nodes that record their requests, and optionally inject a fault."""
 
     def start(fault: Fault = None) -> FaultyNode:
         return stack.enter_context(closing(FaultyNode(RestNode(command_loop), fault)))

@@ -1,4 +1,4 @@
-"""``raftkv top`` and ``raftkv slow``."""
+"""Tests for ``raftkv top`` and ``raftkv slow``."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from tests.support.cli.run_commands import run
 
 
 @pytest.mark.parametrize("command", ["top", "slow", "status"])
-def test_a_slow_disk_is_named(node: RestNode, command: str) -> None:
+def test_top_slow_and_status_print_slow_disk_warning(node: RestNode, command: str) -> None:
     node.service.status_report = LEADER_STATUS | {"warnings": build_slow_disk_warning("n1", 251.2)}
     assert "Slow disk on n1: its last fsync took 251 ms" in run(node, command).stderr
 
 
 @pytest.mark.parametrize("command", ["top", "slow"])
-def test_a_key_cannot_control_the_terminal(
+def test_top_and_slow_escape_newline_in_key(
     node: RestNode, command: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(request_stats, "SLOW_THRESHOLD_S", 0)
@@ -28,7 +28,7 @@ def test_a_key_cannot_control_the_terminal(
 
 @pytest.mark.parametrize("command", ["top", "slow"])
 @pytest.mark.parametrize(("key", "shown"), [("a\udcffb/k", r"a\xffb/"), (r"a\xffb/k", r"a\\xffb/")])
-def test_a_key_is_escaped_as_in_a_list(
+def test_top_and_slow_escape_keys_like_list_command(
     node: RestNode, command: str, key: str, shown: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(request_stats, "SLOW_THRESHOLD_S", 0)

@@ -1,4 +1,4 @@
-"""Only options that opt in are read from the environment and from the top level of a config file."""
+"""Tests for ambient options: those read from the environment and from the top level of a config file."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def is_set(command: str, option: str, *arguments: str) -> bool:
         ("import keys", "dry_run", True),
     ],
 )
-def test_option_sources(
+def test_only_ambient_options_are_read_from_environment_and_top_level_config(
     command: str, option: str, is_ambient: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "raftkv.toml"
@@ -77,7 +77,7 @@ def test_option_sources(
     assert is_set(command, option) == is_ambient
 
 
-def test_safeguards_have_variables_and_retired_options_have_none() -> None:
+def test_safety_options_have_env_vars_and_retired_options_have_none() -> None:
     for (command, name), option in OPTIONS.items():
         if name in ("dry_run", "check", "replicated", "consistency"):
             assert option.envvar, (command, name)
@@ -85,7 +85,7 @@ def test_safeguards_have_variables_and_retired_options_have_none() -> None:
             assert not option.envvar, (command, name)
 
 
-def test_listed_options_exist() -> None:
+def test_ambient_option_tables_name_only_existing_options() -> None:
     listed = {
         (command, name) for command, names in ambient_options._OPTIONS_BY_COMMAND.items() for name in names
     }
@@ -93,7 +93,7 @@ def test_listed_options_exist() -> None:
     assert {name for _, name in OPTIONS} >= ambient_options._GLOBAL_OPTIONS
 
 
-def test_only_retired_variable_causes_warning() -> None:
+def test_only_non_empty_retired_env_var_causes_warning() -> None:
     environment = {"RAFTKV_YES": "1", "RAFTKV_FORCE": "", "RAFTKV_ID": "n1", "RAFTKV_DUE": "09:00"}
     result = CliRunner().invoke(main, ["completion", "zsh"], env=environment)
     assert result.exit_code == 0
@@ -101,7 +101,7 @@ def test_only_retired_variable_causes_warning() -> None:
     assert warning.startswith("Warning: RAFTKV_YES is ignored")
 
 
-def test_node_starts_with_retired_top_level_keys(tmp_path: Path) -> None:
+def test_serve_warns_about_retired_top_level_keys_and_starts(tmp_path: Path) -> None:
     file = tmp_path / "raftkv.toml"
     retired = "".join(f"{name} = 1\n" for name in ambient_options.FORMERLY_AMBIENT_OPTIONS)
     file.write_text(f'id = "a"\ncluster = "a=127.0.0.1:9001"\ndata-dir = "data"\n{retired}')
@@ -113,7 +113,7 @@ def test_node_starts_with_retired_top_level_keys(tmp_path: Path) -> None:
     assert "'id'" not in result.stderr
 
 
-def test_single_backup_ignores_metrics_address_of_node(tmp_path: Path) -> None:
+def test_one_off_backup_ignores_metrics_listen_env_var(tmp_path: Path) -> None:
     arguments = ["backup", str(tmp_path / "backup")]
     with patch("raftkv.cli.backup.backup._save_backup_and_report") as save:
         result = CliRunner().invoke(main, arguments, env={"RAFTKV_METRICS_LISTEN": "0.0.0.0:9180"})
@@ -131,13 +131,13 @@ def test_wrong_toml_type_is_usage_error_of_its_command_only(setting: str, tmp_pa
 
 
 @pytest.mark.usefixtures("command_loop")
-def test_user_set_warns_of_ignored_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_set_warns_that_limit_env_var_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTKV_MAX_WATCHES", "5")
     assert "RAFTKV_MAX_WATCHES is ignored" in run_at(DEAD_URL, "user", "set", "ada").stderr
     assert "Warning" not in run_at(DEAD_URL, "user", "set", "ada", "--max-watches", "5").stderr
 
 
-def test_toml_number_is_not_a_path(tmp_path: Path) -> None:
+def test_toml_number_is_rejected_for_path_option(tmp_path: Path) -> None:
     file = tmp_path / "raftkv.toml"
     file.write_text("[export]\nbackup = 1")
     assert "has the wrong type" in CliRunner().invoke(main, ["export", "--config", str(file)]).stderr

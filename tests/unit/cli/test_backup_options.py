@@ -1,4 +1,4 @@
-"""The options and places that ``raftkv backup`` rejects."""
+"""Tests for the options and destinations that ``raftkv backup`` rejects."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from tests.support.backup.commands import run
     "arguments",
     [("--keep", 2, "b"), ("--every", "6h", "-"), ("--every", "6 days", "b"), ("--every", 0, "b")],
 )
-def test_options_that_make_no_sense(arguments: tuple[object, ...]) -> None:
+def test_invalid_use_of_every_or_keep_is_usage_error(arguments: tuple[object, ...]) -> None:
     assert run("backup", *arguments).exit_code == 2
 
 
-def test_a_directory_needs_an_interval(tmp_path: Path) -> None:
+def test_backup_to_directory_fails_without_every_option(tmp_path: Path) -> None:
     result = run("backup", tmp_path)
     assert (result.exit_code, "use --every for repeated backups" in result.output) == (1, True)
 
 
-def test_a_directory_that_cannot_be_created(tmp_path: Path) -> None:
+def test_scheduled_backup_fails_if_parent_directory_is_missing(tmp_path: Path) -> None:
     result = run("backup", tmp_path / "missing" / "backups", "--every", "6h")
     assert (result.exit_code, "No such file or directory" in result.output) == (1, True)
 
@@ -31,7 +31,7 @@ def test_a_directory_that_cannot_be_created(tmp_path: Path) -> None:
     "options",
     ["x --metrics-listen a:1", "x --retain 1h", "x --follow --keep 2", "- --follow", "x --follow --force"],
 )
-def test_options_that_dont_fit(options: str) -> None:
+def test_options_that_require_or_conflict_with_follow_are_usage_errors(options: str) -> None:
     assert run("backup", *options.split()).exit_code == 2
 
 
@@ -39,13 +39,13 @@ def test_options_that_dont_fit(options: str) -> None:
     ("command", "option"),
     [("backup x", "retain"), ("serve", "history-retention"), ("serve", "archive-retention")],
 )
-def test_retention_requires_unit(command: str, option: str) -> None:
+def test_retention_without_unit_is_usage_error(command: str, option: str) -> None:
     result = run(*command.split(), f"--{option}", 7)
     assert result.exit_code == 2
     assert "7 needs a unit" in result.output
 
 
-def test_invalid_retention_does_not_suggest_plain_seconds() -> None:
+def test_invalid_retention_error_asks_for_number_with_unit() -> None:
     result = run("backup", "x", "--retain", "2w")
     assert result.exit_code == 2
     assert "use a number with one unit" in result.output

@@ -1,4 +1,4 @@
-"""``raftkv bench``."""
+"""Tests for ``raftkv bench``."""
 
 from __future__ import annotations
 
@@ -22,26 +22,26 @@ def _in_virtual_time(command_loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize("keys", spread(["10", "1400"], 2))
-def test_it_puts_gets_and_leaves_nothing(node: RestNode, keys: str) -> None:
-    """Also with more keys than it could write in its time, and than one request can delete."""
+def test_bench_reports_put_and_get_statistics_and_deletes_its_keys(node: RestNode, keys: str) -> None:
+    """1400 keys are more than the run has time to write, and more than one request can delete."""
     result = run_at(node.url, "bench", "--time", "5ms", "--clients", "4", "--keys", keys, "--output", "json")
     assert (result.exit_code, result.stderr) == (0, "")
-    told = json.loads(result.stdout)
-    assert (told["errors"], told["seconds"] >= 0.005) == ({}, True)
-    for found in (told["put"], told["get"]):
-        assert found["requests"] >= 1
-        assert found["per_second"] > 0
-        assert 0 < found["p50_ms"] <= found["p99_ms"] <= found["max_ms"]
+    report = json.loads(result.stdout)
+    assert (report["errors"], report["seconds"] >= 0.005) == ({}, True)
+    for stats in (report["put"], report["get"]):
+        assert stats["requests"] >= 1
+        assert stats["per_second"] > 0
+        assert 0 < stats["p50_ms"] <= stats["p99_ms"] <= stats["max_ms"]
     assert len(node.store) == 0
 
 
-def test_only_what_was_asked_for_is_shown(node: RestNode) -> None:
+def test_bench_without_reads_prints_only_put_statistics(node: RestNode) -> None:
     result = run_at(node.url, "bench", "--time", "1ms", "--reads", "0", "--keys", "2")
     (line,) = result.stdout.splitlines()
     assert (result.exit_code, line[:5], "/s  p50 " in line) == (0, "put  ", True)
     assert node.store.revision > 3
 
 
-def test_no_node_is_one_line() -> None:
+def test_bench_exits_with_4_if_cluster_is_unreachable() -> None:
     result = run_at(DEAD_URL, "bench", "--timeout", "200ms")
     assert (result.exit_code, result.stdout, result.stderr[:7]) == (4, "", "Error: ")

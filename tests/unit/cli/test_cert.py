@@ -1,4 +1,4 @@
-"""``raftkv cert``."""
+"""Tests for ``raftkv cert``."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def files(directory: Path) -> TlsFiles:
     return TlsFiles(directory / "tls.crt", directory / "tls.key", directory / "ca.crt")
 
 
-def test_each_host_gets_what_its_node_needs(tmp_path: Path) -> None:
+def test_cert_issues_valid_host_certificates_with_owner_only_keys(tmp_path: Path) -> None:
     certs = tmp_path / "certs"
     code, output = cert(str(certs), "kv1.example.com,*.kv.svc,10.0.0.1", "10.0.0.2", "--user", "alice")
     assert code == 0, output
@@ -37,7 +37,9 @@ def test_each_host_gets_what_its_node_needs(tmp_path: Path) -> None:
     load_tls_contexts(files(certs / "10.0.0.3"), "10.0.0.3")
 
 
-def test_wrong_names_and_a_missing_package_are_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cert_reports_invalid_names_and_missing_extra(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert cert(str(tmp_path), "../up")[0] == 2
     assert "'10.0.0.1:8001' has a port" in cert(str(tmp_path), "::1", "10.0.0.1:8001")[1]
     assert "'a/b' is not the name of a host or user" in cert(str(tmp_path), "--user", "a/b")[1]

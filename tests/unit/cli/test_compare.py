@@ -1,4 +1,4 @@
-"""``raftkv compare``: the complete output, and the result of each scenario."""
+"""Tests for ``raftkv compare``: the complete output, and the result of each scenario."""
 
 from __future__ import annotations
 
@@ -32,34 +32,34 @@ def recordings(scenario: str) -> dict[str, ProtocolRecording]:
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_what_it_shows(scenario: str, rewrite: bool) -> None:
-    shown = run(scenario).stdout
+def test_scenario_output_matches_golden_file(scenario: str, rewrite: bool) -> None:
+    output = run(scenario).stdout
     path = SHOWN / f"{scenario}.txt"
     if rewrite:
-        path.write_text(shown, encoding="utf-8")
-    assert shown == path.read_text(encoding="utf-8"), "pytest --rewrite shows the difference in git diff"
+        path.write_text(output, encoding="utf-8")
+    assert output == path.read_text(encoding="utf-8"), "pytest --rewrite shows the difference in git diff"
 
 
-def test_the_documentation_shows_what_it_shows(rewrite: bool) -> None:
-    def real(block: re.Match[str]) -> str:
+def test_documentation_examples_match_actual_output(rewrite: bool) -> None:
+    def actual_output(block: re.Match[str]) -> str:
         return f"$ raftkv compare {block[1]}\n{run(block[1]).stdout}```"
 
     text = DOC.read_text(encoding="utf-8")
-    renewed, blocks = re.subn(r"\$ raftkv compare (\S+)\n.*?```", real, text, flags=re.DOTALL)
+    updated, blocks = re.subn(r"\$ raftkv compare (\S+)\n.*?```", actual_output, text, flags=re.DOTALL)
     if rewrite:
-        DOC.write_text(renewed, encoding="utf-8")
+        DOC.write_text(updated, encoding="utf-8")
     assert blocks
-    assert rewrite or renewed == text
+    assert rewrite or updated == text
 
 
-def test_only_paxos_elects_a_stale_hub() -> None:
-    found = recordings("stale-hub")
-    assert found["raft"].leader is None
-    assert found["paxos"].leader == "n3"
-    assert found["paxos"].leaderless_ms <= 2 * RaftTiming().election_timeout_max_ms
+def test_only_paxos_elects_leader_in_stale_hub_scenario() -> None:
+    by_algorithm = recordings("stale-hub")
+    assert by_algorithm["raft"].leader is None
+    assert by_algorithm["paxos"].leader == "n3"
+    assert by_algorithm["paxos"].leaderless_ms <= 2 * RaftTiming().election_timeout_max_ms
 
 
-def test_a_killed_leader_is_replaced_in_the_same_steps() -> None:
+def test_raft_and_paxos_replace_killed_leader_in_same_steps() -> None:
     raft, paxos = recordings("killed-leader").values()
     assert raft.leader == paxos.leader == "n2"
     assert [(s.at_ms, s.node, s.others) for s in raft.steps] == [
@@ -67,23 +67,23 @@ def test_a_killed_leader_is_replaced_in_the_same_steps() -> None:
     ]
 
 
-def test_a_lagging_successor_leads_only_with_paxos() -> None:
+def test_lagging_successor_becomes_leader_only_with_paxos() -> None:
     raft, paxos = recordings("lagging-successor").values()
     assert (raft.leader, paxos.leader) == ("n3", "n2")
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_where_there_is_a_leader_all_logs_end_equal_and_committed(scenario: str) -> None:
-    for each in recordings(scenario).values():
-        committed = max(each.first_logs.values(), key=lambda log: log.committed)
-        for log in each.last_logs.values() if each.leader else ():
+def test_logs_end_equal_and_committed_if_scenario_elects_leader(scenario: str) -> None:
+    for recording in recordings(scenario).values():
+        committed = max(recording.first_logs.values(), key=lambda log: log.committed)
+        for log in recording.last_logs.values() if recording.leader else ():
             assert log.committed == len(log.terms)
             assert log.terms[: committed.committed] == committed.terms
-            assert log == each.last_logs[each.leader]
+            assert log == recording.last_logs[recording.leader]
 
 
 @pytest.mark.parametrize("width", [40, 80, 160])
-def test_it_fits_the_terminal_and_has_colours(width: int) -> None:
+def test_comparison_is_colored_and_fits_terminal_width(width: int) -> None:
     console = Console(width=width, force_terminal=True, color_system="standard", highlight=False)
     with console.capture() as capture:
         console.print(render_comparison(SCENARIOS["stale-hub"], recordings("stale-hub"), width))
@@ -93,18 +93,21 @@ def test_it_fits_the_terminal_and_has_colours(width: int) -> None:
     assert "│     ◀───────────●" in plain  # the diagram is whole
 
 
-def test_json_has_all_of_it() -> None:
-    found: dict[str, Any] = json.loads(run("killed-leader", "--output", "json").stdout)
-    assert {algorithm: each["leader"] for algorithm, each in found.items()} == {"raft": "n2", "paxos": "n2"}
-    assert found["paxos"]["steps"][-1]["text"].startswith("n2 commits entry 3")
+def test_json_output_includes_leaders_and_steps() -> None:
+    report: dict[str, Any] = json.loads(run("killed-leader", "--output", "json").stdout)
+    assert {algorithm: recording["leader"] for algorithm, recording in report.items()} == {
+        "raft": "n2",
+        "paxos": "n2",
+    }
+    assert report["paxos"]["steps"][-1]["text"].startswith("n2 commits entry 3")
 
 
-def test_without_a_scenario_it_lists_them() -> None:
+def test_compare_without_argument_lists_scenarios() -> None:
     assert [line.split()[0] for line in run().stdout.splitlines()] == ["SCENARIO", *SCENARIOS]
     assert list(json.loads(run("--output", "json").stdout)) == list(SCENARIOS)
 
 
-def test_an_unknown_scenario_is_a_usage_error_that_names_them() -> None:
+def test_unknown_scenario_is_usage_error_listing_valid_names() -> None:
     result = run("nonsense")
     assert result.exit_code == 2
     assert all(name in result.stderr for name in SCENARIOS)

@@ -1,4 +1,4 @@
-"""``raftkv completion``: the scripts, and the suggestions for a word."""
+"""Tests for ``raftkv completion`` and the shell completion suggestions."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from raftkv.cli import COMMANDS, main
 
 
 def completed(shell: str, words: str, at: int) -> list[str]:
-    """What the ``at``-th of ``words``, the command being the 0th, may become, as a script asks for it."""
-    asked = {"_RAFTKV_COMPLETE": f"{shell}_complete", "COMP_WORDS": words, "COMP_CWORD": str(at)}
-    result = CliRunner().invoke(main, [], prog_name="raftkv", env=asked)
+    """Request completions for word number ``at``, as a shell's script does. The program is word 0."""
+    env = {"_RAFTKV_COMPLETE": f"{shell}_complete", "COMP_WORDS": words, "COMP_CWORD": str(at)}
+    result = CliRunner().invoke(main, [], prog_name="raftkv", env=env)
     assert result.exit_code == 0
     return result.output.splitlines()
 
 
-def test_another_shell_is_refused() -> None:
+def test_unsupported_shell_is_usage_error() -> None:
     assert CliRunner().invoke(main, ["completion", "tcsh"]).exit_code == 2
 
 
-def test_all_commands_their_subcommands_options_and_choices_are_completed() -> None:
+def test_completion_suggests_commands_subcommands_options_and_choices() -> None:
     names = [name for section in COMMANDS.values() for name in section]
     assert completed("bash", "raftkv ", 1) == [f"plain,{name}" for name in names]
     assert completed("bash", "raftkv election re", 2) == ["plain,resign"]

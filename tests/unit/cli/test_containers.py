@@ -1,4 +1,4 @@
-"""What commands need in containers."""
+"""Tests for the CLI's defaults and environment variables in containers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftkv.server import process
 
 
 @pytest.mark.parametrize(("value", "port"), [("tcp://10.96.0.7:8000", "8001"), ("8005", "8005")])
-def test_the_variable_of_a_kubernetes_service_is_no_option(value: str, port: str) -> None:
+def test_port_variable_injected_by_kubernetes_service_is_ignored(value: str, port: str) -> None:
     command = click.Command("show", params=[click.Option(["--port"], default=8001)])
     command.callback = lambda port: click.echo(f"{port}")
     with patch.object(cli, "show", command, create=True):
@@ -22,7 +22,7 @@ def test_the_variable_of_a_kubernetes_service_is_no_option(value: str, port: str
         assert CliRunner().invoke(group, ["local"], env={"RAFTKV_PORT": value}).output == f"{port}\n"
 
 
-def test_without_an_id_and_members_a_node_is_its_own_cluster() -> None:
+def test_serve_without_id_and_cluster_defaults_to_single_node() -> None:
     image = {
         "RAFTKV_DATA_DIR": "/data",
         "RAFTKV_LISTEN": "0.0.0.0:8000",

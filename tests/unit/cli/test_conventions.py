@@ -1,4 +1,4 @@
-"""All commands take prefixes, moments, sizes and durations in the same way, and older spellings work."""
+"""Tests that all commands parse prefixes, times, sizes and durations alike, including legacy spellings."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from tests.support.cli.contexts import ALL
 from tests.support.cli.run_commands import run
 from tests.support.pages import DOCS
 
-COMMANDS = {each.command_path.removeprefix("raftkv "): each for each in ALL}
+COMMANDS = {context.command_path.removeprefix("raftkv "): context for context in ALL}
 
 
 def parsed(name: str, line: str) -> dict[str, Any]:
-    """The parameters that a command would get."""
+    """Return the parameters that a command would receive."""
     context = COMMANDS[name]
-    with context.command.make_context(name, shlex.split(line), parent=context.parent) as made:
-        return made.params
+    with context.command.make_context(name, shlex.split(line), parent=context.parent) as command_context:
+        return command_context.params
 
 
 OTHERS = {
@@ -48,7 +48,7 @@ OTHERS = {
 
 
 @pytest.mark.parametrize("name", OTHERS)
-def test_each_spelling_of_a_prefix(name: str) -> None:
+def test_prefix_is_accepted_as_option_value_or_as_argument_with_flag(name: str) -> None:
     for line, prefix in {
         "--prefix a/": b"a/",
         "--prefix=a/": b"a/",
@@ -59,39 +59,41 @@ def test_each_spelling_of_a_prefix(name: str) -> None:
         "--prefix=--a": b"--a",
         "--prefix -- --prefix": b"--prefix",
     }.items():
-        found = parsed(name, f"{OTHERS[name]} {line}")
-        assert (found["prefix"], found.get("key")) == (prefix, None), line
+        params = parsed(name, f"{OTHERS[name]} {line}")
+        assert (params["prefix"], params.get("key")) == (prefix, None), line
 
 
 @pytest.mark.parametrize("name", ["list", "watch", "du"])
-def test_the_argument_is_a_prefix_where_it_cannot_be_a_key(name: str) -> None:
+def test_argument_of_list_watch_and_du_is_parsed_as_prefix(name: str) -> None:
     assert (parsed(name, "a/")["prefix"], parsed(name, "")["prefix"]) == (b"a/", b"")
 
 
 @pytest.mark.parametrize("name", OTHERS)
-def test_an_unclear_prefix_is_refused(name: str) -> None:
+def test_missing_or_ambiguous_prefix_is_usage_error(name: str) -> None:
     for line in ("", "--output json", "a b", "'' b", "a --prefix b", "-- ''", "--dry-run"):
         with pytest.raises(click.UsageError):
             parsed(name, f"{OTHERS[name]} --prefix {line}")
 
 
 @pytest.mark.parametrize("line", ["--prefix ''", "--prefix=", "'' --prefix", "''", ""])
-def test_nothing_deletes_all_keys(node: RestNode, line: str) -> None:
+def test_delete_with_empty_key_or_prefix_is_usage_error(node: RestNode, line: str) -> None:
     assert run(node, "delete", *shlex.split(line)).exit_code == 2
 
 
-def test_the_value_of_another_option_is_no_prefix() -> None:
+def test_prefix_flag_used_as_value_of_another_option_sets_no_prefix() -> None:
     assert parsed("delete", "a --idempotency-key --prefix")["prefix"] is None
 
 
 @pytest.mark.parametrize("value", ["true", "a/", ""])
-def test_settings_choose_no_keys(value: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ambient_prefix_applies_to_export_but_not_delete_or_rollback(
+    value: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     file = tmp_path / "raftkv.toml"
     file.write_text(f'prefix = "{value}"\nend = "z"\n')
     monkeypatch.setenv("RAFTKV_PREFIX", value)
     monkeypatch.setenv("RAFTKV_END", "z")
-    found = parsed("delete", f"a --config {file}")
-    assert (found["key"], found["prefix"], found["end"]) == (b"a", None, None)
+    params = parsed("delete", f"a --config {file}")
+    assert (params["key"], params["prefix"], params["end"]) == (b"a", None, None)
     assert parsed("export", f"--config {file}")["prefix"] == value.encode()
     with pytest.raises(click.UsageError, match="either KEY or --prefix"):
         parsed("rollback", f"--to 5s --config {file}")
@@ -106,7 +108,7 @@ OPTIONS = [
 
 
 def values(metavar: str, text: str) -> list[Any]:
-    """What each option with this metavar makes of ``text``."""
+    """Parse ``text`` with every option that has this metavar."""
     return [
         option.process_value(context, [text] if option.multiple else text)
         for context, option in OPTIONS
@@ -114,7 +116,7 @@ def values(metavar: str, text: str) -> list[Any]:
     ]
 
 
-def test_the_name_of_an_option_says_which_kind_of_value_it_takes() -> None:
+def test_option_names_metavars_and_defaults_follow_conventions() -> None:
     kinds = {
         "PREFIX": "prefix$",
         "SIZE": "bytes|free-disk",
@@ -131,7 +133,7 @@ def test_the_name_of_an_option_says_which_kind_of_value_it_takes() -> None:
             assert re.fullmatch(r"[0-9]{1,3}|[0-9.]+([KMG]iB|ms|[smhd])", str(option.default)), where
 
 
-def test_sizes_and_durations_take_units() -> None:
+def test_all_size_and_duration_options_accept_units() -> None:
     assert set(values("SIZE", "1MiB")) == set(values("SIZE", "1048576")) == {1 << 20}
     assert values("DURATION", "2m") == values("DURATION", "120000ms")
 
@@ -159,7 +161,7 @@ def noon(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("noon")
-def test_all_moments_take_the_same_forms() -> None:
+def test_all_point_in_time_options_accept_same_formats() -> None:
     today = f"{datetime.now(UTC).astimezone():%Y-%m-%d}"
     assert parse_time_or_age("09:20") == parse_time_or_age("9:20") == parse_time_or_age(f"{today} 09:20")
     for text in ("10m", "09:20", "09:20:30", f"{today}T09:20", "2020-01-01 09:20+02:00"):
@@ -167,7 +169,7 @@ def test_all_moments_take_the_same_forms() -> None:
 
 
 @pytest.mark.usefixtures("noon")
-def test_a_time_of_today_never_means_yesterday() -> None:
+def test_future_time_of_day_is_rejected_by_rollback_and_restore() -> None:
     for name, line in (("rollback", "a"), ("restore", "s3://b/p --id n1 --cluster c --data-dir d")):
         with pytest.raises(click.UsageError, match=r"15:00 is in the future.* as in '[0-9-]{10} 15:00'"):
             parsed(name, f"{line} --to 15:00")
@@ -177,13 +179,13 @@ def test_a_time_of_today_never_means_yesterday() -> None:
     assert node_config("n1", "unused", **addresses, restore_from="b", restore_at="15:00")
 
 
-def test_a_time_that_occurs_twice_means_the_first() -> None:
+def test_ambiguous_daylight_saving_time_resolves_to_first_occurrence() -> None:
     berlin = ZoneInfo("Europe/Berlin")
     assert parse_time_or_age("2026-10-25 02:30", berlin) == parse_time_or_age("2026-10-25 00:30Z")
     assert parse_time_or_age("2026-10-25 02:30+01:00", berlin) == parse_time_or_age("2026-10-25 01:30Z")
 
 
-def test_the_command_line_overrides_an_older_name_in_the_file(tmp_path: Path) -> None:
+def test_command_line_overrides_legacy_option_name_in_config_file(tmp_path: Path) -> None:
     file = tmp_path / "raftkv.toml"
     file.write_text("[cert]\ndays = 30\n")
     line = ["cert", str(tmp_path), "--config", str(file)]
@@ -192,13 +194,13 @@ def test_the_command_line_overrides_an_older_name_in_the_file(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("text", ["125s", "1250ms", "1234567ms"])
-def test_a_ttl_and_a_limit_are_not_rounded(node: RestNode, text: str) -> None:
+def test_lease_ttl_and_duration_limit_are_printed_without_rounding(node: RestNode, text: str) -> None:
     lease = run(node, "lease", "grant", text).output.strip()
     assert run(node, "lease", "keepalive", lease).output == f"renewed lease {lease} for {text}\n"
     with pytest.raises(BadRequest, match=f"must be at most {text}, got"):
         parse_duration_ms("1h", "timeout", 1, to_milliseconds(text))
 
 
-def test_the_reference_lists_every_command() -> None:
+def test_cli_reference_lists_every_top_level_command() -> None:
     table = (DOCS / "reference/cli.md").read_text(encoding="utf-8").partition("Here are some")[0]
     assert [name for name in COMMANDS if " " not in name and not re.search(f"`{name}[` ]", table)] == []

@@ -1,4 +1,4 @@
-"""``raftkv cron`` lists, shows and deletes schedules."""
+"""Tests for listing, showing and deleting schedules with ``raftkv cron``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.api.schedules import LONG_AGO, schedule_keys
 from tests.support.cli.run_commands import run
 
 
-def test_schedules_are_listed_until_they_are_deleted(node: RestNode) -> None:
+def test_cron_lists_and_shows_schedules_until_deleted(node: RestNode) -> None:
     for key, value in (schedule_keys("new") | schedule_keys("nightly", "succeeded")).items():
         run(node, "put", key, json.dumps(json.loads(value) | {"task": "shop.report", "task_id": "default.1"}))
     *_, new, nightly = run(node, "cron", "--list").stdout.splitlines()
@@ -32,11 +32,11 @@ def test_schedules_are_listed_until_they_are_deleted(node: RestNode) -> None:
 
 
 @pytest.mark.parametrize("line", ["", "--delete", "a --list", "a --show --delete", "a @daily --delete"])
-def test_it_does_exactly_one_thing(node: RestNode, line: str) -> None:
+def test_missing_or_conflicting_cron_arguments_are_usage_errors(node: RestNode, line: str) -> None:
     assert run(node, "cron", *line.split()).exit_code == 2
 
 
-def test_a_run_without_a_scheduler_is_shown_as_interrupted(node: RestNode) -> None:
+def test_unfinished_run_without_scheduler_is_shown_as_interrupted(node: RestNode) -> None:
     for key, value in schedule_keys("nightly", "running").items():
         run(node, "put", key, value.decode())
     assert "interrupted" in run(node, "cron", "--list").stdout

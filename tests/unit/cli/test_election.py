@@ -1,4 +1,4 @@
-"""``raftkv election`` in virtual time. What happens to a COMMAND is in ``test_lock``."""
+"""Tests for ``raftkv election``, in virtual time. ``test_lock`` covers the supervision of COMMAND."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from tests.support.state_machine.encoded import encode_revoke
 from tests.support.virtual_time import MemoryLoop, advance
 
 
-def test_a_command_runs_while_it_leads(node: RestNode, children: FakeChildren) -> None:
+def test_campaign_runs_command_as_leader_and_then_releases_lease(
+    node: RestNode, children: FakeChildren
+) -> None:
     async def program() -> int:
         async with AsyncClient(node.url, learn=False) as client:
             assert (await client.leader("cron")).value == b"me"
@@ -27,14 +29,14 @@ def test_a_command_runs_while_it_leads(node: RestNode, children: FakeChildren) -
     assert (leases_in(node, CRON), len(node.service.machine.leases)) == ([], 0)
 
 
-def test_the_leader_is_shown(node: RestNode) -> None:
+def test_election_leader_prints_leader_as_table_or_json(node: RestNode) -> None:
     node.run(hold(node, CRON, b"a\tb"))
     assert run(node, "election", "leader", "cron").output.splitlines()[1].split() == ["a\\tb", "1", "1", "0"]
     shown = json.loads(run(node, "election", "leader", "cron", "--output", "json").output)
     assert shown["leader"]["value"] == "a\tb"
 
 
-def test_a_script_leads_with_a_lease_of_its_own(node: RestNode) -> None:
+def test_existing_lease_can_campaign_proclaim_and_resign(node: RestNode) -> None:
     for lease in ("7", "8"):
         assert run(node, "lease", "grant", "1h", "--id", lease).exit_code == 0
     result = run(node, "election", "campaign", "cron", "--lease", "7", "--value", "seven")
@@ -63,12 +65,12 @@ def test_a_script_leads_with_a_lease_of_its_own(node: RestNode) -> None:
     result = run(node, "election", "resign", "cron", "--lease", "7")
     assert (result.exit_code, result.output) == (0, "lease 7 has left the leadership of cron (revision 4)\n")
     result = run(node, "election", "resign", "cron", "--lease", "7")
-    said = "Error: lease 7 neither holds the leadership of cron nor waits for it\n"
-    assert (result.exit_code, result.output) == (1, said)
+    expected = "Error: lease 7 neither holds the leadership of cron nor waits for it\n"
+    assert (result.exit_code, result.output) == (1, expected)
     assert run(node, "election", "leader", "cron").exit_code == 1
 
 
-def test_usage(node: RestNode) -> None:
+def test_missing_or_conflicting_lease_and_command_are_usage_errors(node: RestNode) -> None:
     for arguments in (
         ("campaign", "cron"),
         ("campaign", "cron", "--lease", "7", "--", "true"),
@@ -77,7 +79,7 @@ def test_usage(node: RestNode) -> None:
         assert run(node, "election", *arguments).exit_code == 2
 
 
-def test_no_quorum_and_an_unknown_outcome_have_codes_of_their_own(node: RestNode) -> None:
+def test_no_quorum_exits_with_4_and_unknown_outcome_with_3(node: RestNode) -> None:
     lease = str(node.run(hold(node, CRON, b"")))
     node.service.barrier_error = NoQuorum("no leader")
     assert run(node, "election", "leader", "cron", "--timeout", "1s").exit_code == 4
@@ -86,14 +88,14 @@ def test_no_quorum_and_an_unknown_outcome_have_codes_of_their_own(node: RestNode
     assert run(node, "election", "resign", "cron", "--lease", lease).exit_code == 3
 
 
-def test_a_lease_leaves_the_queue_when_its_wait_is_over(node: RestNode) -> None:
+def test_candidate_leaves_queue_when_wait_expires(node: RestNode) -> None:
     node.run(hold(node, CRON, b"other"))
     run(node, "lease", "grant", "1h", "--id", "7")
     assert run(node, "election", "campaign", "cron", "--lease", "7", "--wait", "20ms").exit_code == 1
     assert leases_in(node, CRON) == [1]
 
 
-def test_leaders_are_followed(loop: MemoryLoop, node: RestNode) -> None:
+def test_election_observe_prints_each_leader_change(loop: MemoryLoop, node: RestNode) -> None:
     async def lead_for_a_while() -> None:
         await advance(1_000)
         lease = await hold(node, CRON, b"one")

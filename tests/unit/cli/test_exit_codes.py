@@ -1,4 +1,4 @@
-"""A script can tell an outage from a missing key or a failed condition."""
+"""Tests for the exit codes that let scripts distinguish an outage from other failures."""
 
 from __future__ import annotations
 
@@ -30,7 +30,9 @@ def test_unreachable_cluster_exits_with_4(line: str) -> None:
         (Unreachable("connection reset", outcome=Outcome.UNKNOWN), True, 3),
     ],
 )
-def test_exit_code_of_unanswered_request(error: RaftkvError, writes: bool, exit_code: int) -> None:
+def test_unanswered_read_exits_with_4_and_unanswered_write_with_3(
+    error: RaftkvError, writes: bool, exit_code: int
+) -> None:
     with pytest.raises(CliError) as raised, translate_client_errors([DEAD_URL], writes=writes):
         raise error
     assert raised.value.exit_code == exit_code

@@ -1,4 +1,4 @@
-"""Without the extra "backup", commands that need it say how to install it."""
+"""Tests for commands that need the "backup" extra when it isn't installed."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from click.testing import CliRunner
 from raftkv.cli import main
 
 
-def test_continuous_backups_say_how_to_install_their_extra(
+def test_missing_backup_extra_fails_with_install_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in [name for name in sys.modules if name.startswith("raftkv.backup.continuous")]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "obstore", None)
     for command in (["backup", "--follow"], ["snapshot", "verify"]):
-        done = CliRunner().invoke(main, [*command, str(tmp_path)])
-        assert (done.exit_code, "pip install '.[backup]'" in done.output) == (1, True)
+        result = CliRunner().invoke(main, [*command, str(tmp_path)])
+        assert (result.exit_code, "pip install '.[backup]'" in result.output) == (1, True)

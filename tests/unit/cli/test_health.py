@@ -1,4 +1,4 @@
-"""``raftkv health``, which Docker runs every ten seconds."""
+"""Tests for ``raftkv health``, which Docker runs every ten seconds."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def health(endpoints: str, *options: str) -> tuple[int, str]:
     return result.exit_code, result.output
 
 
-def test_alive_without_a_quorum_but_not_ready(start_node: StartNode) -> None:
+def test_node_without_quorum_is_running_but_not_ready(start_node: StartNode) -> None:
     one = start_node(NoQuorum("no leader"))
     two = start_node()
     both = f"{one.url},{two.url}"
@@ -25,7 +25,9 @@ def test_alive_without_a_quorum_but_not_ready(start_node: StartNode) -> None:
 
 
 @pytest.mark.parametrize("fault", [CUT, HANG, page(500, b"")], ids=str)
-def test_sick(start_node: StartNode, fault: Fault) -> None:
+def test_health_fails_on_faulty_node_without_trying_next_endpoint(
+    start_node: StartNode, fault: Fault
+) -> None:
     one = start_node(fault)
     two = start_node()
     code, output = health(f"{one.url},{two.url}")
@@ -34,5 +36,5 @@ def test_sick(start_node: StartNode, fault: Fault) -> None:
 
 
 @pytest.mark.usefixtures("command_loop")
-def test_dead() -> None:
+def test_health_exits_with_1_if_node_is_unreachable() -> None:
     assert health(DEAD_URL)[0] == 1

@@ -1,4 +1,4 @@
-"""Help texts are wrapped without breaking URLs and option names, so that these can be copied."""
+"""Tests for the CLI's help output and usage errors."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.cli.contexts import ALL
 WHOLE = re.compile(r"https?://[^\s\],)]+|(?<![\w-])--[a-z][a-z-]+")
 
 
-def test_no_url_and_no_option_is_broken_across_lines() -> None:
+def test_help_wrapping_never_splits_urls_or_option_names() -> None:
     for context in ALL:
         unbroken = _urls_and_options(context, 10_000)
 
@@ -23,19 +23,19 @@ def test_no_url_and_no_option_is_broken_across_lines() -> None:
 
 
 def _urls_and_options(context: click.Context, width: int) -> list[str]:
-    """Find them in the help, but not in its list of subcommands, which shortens their descriptions."""
+    """Find the URLs and option names in the help. Skip the subcommand list, which is truncated."""
     context.terminal_width = context.max_content_width = width
     shown = re.split("\n(?:Commands|Common commands):\n", context.get_help())[0]
     return sorted(WHOLE.findall(shown))
 
 
-def test_the_commands_are_listed_under_headings_with_the_common_ones_first() -> None:
+def test_help_groups_commands_into_sections_with_common_commands_first() -> None:
     listed = CliRunner().invoke(main, ["--help"]).output.partition("\nCommon commands:\n")[2]
-    sections = [re.findall(r"^  (\w+)  ", each, re.MULTILINE) for each in listed.split("\n\n")]
+    sections = [re.findall(r"^  (\w+)  ", section, re.MULTILINE) for section in listed.split("\n\n")]
     assert {"local", "put", "get", "status"} <= set(sections[0])
     assert max(map(len, sections)) < 10
-    assert [name for each in sections for name in each] == main.list_commands(ALL[0])
+    assert [name for section in sections for name in section] == main.list_commands(ALL[0])
 
 
-def test_a_number_with_limits_is_not_called_a_range() -> None:
+def test_error_for_bounded_integer_says_integer_not_integer_range() -> None:
     assert "'abc' is not a valid integer.\n" in CliRunner().invoke(main, ["lease", "get", "abc"]).output

@@ -1,4 +1,4 @@
-"""Each feature works through the client and through the command line, against the real REST server.
+"""Tests for each feature through the Python client and the CLI, against the real REST server.
 
 The client here is the blocking one, which runs the coroutines of ``AsyncClient``. The details of the REST API
 are tested in ``unit/api``, and curl and real nodes in ``system/cli/test_real_nodes``.
@@ -68,7 +68,9 @@ def shell(node: RestNode) -> Shell:
         ("batch -", {"ops": [{"put": {"key": "k", "value": "v"}}]}),
     ],
 )
-def test_commands_wait_for_all_members(node: RestNode, shell: Shell, line: str, document: object) -> None:
+def test_write_with_replicated_all_exits_with_5_if_members_do_not_confirm(
+    node: RestNode, shell: Shell, line: str, document: object
+) -> None:
     shell.output(f"{line} --replicated all", document)
     node.service.unconfirmed = [NodeId("n2"), NodeId("n3")]
     shell.output(line, document)
@@ -76,7 +78,7 @@ def test_commands_wait_for_all_members(node: RestNode, shell: Shell, line: str, 
     assert "the write was applied, but members n2, n3 did not confirm it in time" in output
 
 
-def test_a_built_transaction_waits_for_all_members(node: RestNode, client: Client) -> None:
+def test_unconfirmed_transaction_raises_not_replicated_but_is_applied(node: RestNode, client: Client) -> None:
     node.service.unconfirmed = [NodeId("n2")]
     with pytest.raises(NotReplicated):
         client.txn().then(Increment("k")).commit(replicated="all")
@@ -87,7 +89,7 @@ def test_a_built_transaction_waits_for_all_members(node: RestNode, client: Clien
 
 
 @pytest.mark.parametrize("document", [{"name": "Zoë", "sizes": [1, None]}, [], {}])
-def test_json_is_put_as_it_is_read(client: Client, document: Any) -> None:
+def test_put_stores_dict_or_list_as_json_with_content_type(client: Client, document: Any) -> None:
     client.put("plain", document)
     client.txn().then(Put("txn", document)).commit()
     client.put("typed", document, content_type="application/geo+json")
@@ -99,8 +101,10 @@ def test_json_is_put_as_it_is_read(client: Client, document: Any) -> None:
 
 
 @pytest.mark.parametrize("days", [1, 30])
-def test_durations_take_days(node: RestNode, client: Client, shell: Shell, days: int) -> None:
-    """Thirty days have more milliseconds than the nine digits that a node reads."""
+def test_rest_client_and_cli_accept_durations_in_days(
+    node: RestNode, client: Client, shell: Shell, days: int
+) -> None:
+    """Thirty days in milliseconds exceed the nine digits that a node parses."""
     with Connection(node) as http:
         assert http.request("PUT", f"/v1/kv/rest?ttl={days}d", body=b"v").status == 201
     client.put("python", "v", ttl=f"{days}d")
@@ -110,7 +114,9 @@ def test_durations_take_days(node: RestNode, client: Client, shell: Shell, days:
     shell.output(f"election campaign report --lease {lease} --wait {days}d")
 
 
-def test_increment(node: RestNode, client: Client, shell: Shell) -> None:
+def test_increment_returns_new_value_through_rest_client_and_cli(
+    node: RestNode, client: Client, shell: Shell
+) -> None:
     """Copy this test for a new operation."""
     document = {"then": [{"increment": {"key": "k", "by": 2}}]}
     with Connection(node) as http:
@@ -120,7 +126,7 @@ def test_increment(node: RestNode, client: Client, shell: Shell) -> None:
     assert "increment: now 6\n" in shell.output("txn -", document)
 
 
-def test_a_transaction(client: Client, shell: Shell) -> None:
+def test_transaction_runs_branch_selected_by_condition(client: Client, shell: Shell) -> None:
     client.put("k", "v")
     assert client.txn().when(Value("k") == "v").then(Delete("k"), Put("other", "1")).commit().succeeded
     assert client.txn().when(Value("k") == "v").otherwise(Get("k")).commit().results == (None,)
@@ -132,7 +138,7 @@ def test_a_transaction(client: Client, shell: Shell) -> None:
     assert not json.loads(shell.output("txn - --output json", document, code=1).splitlines()[0])["succeeded"]
 
 
-def test_a_batch_goes_on_after_an_error(client: Client, shell: Shell) -> None:
+def test_batch_continues_after_failed_operation(client: Client, shell: Shell) -> None:
     client.put("k", "text")
     assert client.batch([Increment("k"), Put("k", "w")]).results[1].version == 2
     document = {"ops": [{"increment": {"key": "k"}}, {"put": {"key": "k", "value": "w"}}]}
@@ -143,7 +149,7 @@ def test_a_batch_goes_on_after_an_error(client: Client, shell: Shell) -> None:
 
 
 @pytest.mark.parametrize("key", ["k", "a /é"])
-def test_put_get_and_delete(client: Client, shell: Shell, key: str) -> None:
+def test_client_and_cli_put_get_and_delete_same_key(client: Client, shell: Shell, key: str) -> None:
     assert client.put(key, b"\xff").created
     assert client.get(key).value == b"\xff"
     put = shell.json(f"put '{key}' w")
@@ -158,7 +164,7 @@ def test_put_get_and_delete(client: Client, shell: Shell, key: str) -> None:
     assert [shell.json(f"delete '{key}'")["deleted"] for _ in range(2)] == [1, 0]
 
 
-def test_a_put_with_a_ttl_or_a_lease(client: Client, shell: Shell) -> None:
+def test_put_creates_lease_for_ttl_or_attaches_given_lease(client: Client, shell: Shell) -> None:
     lease = client.grant(60).lease
     client.put("k", "v", ttl=30)
     assert client.get("k").lease > lease
@@ -168,14 +174,14 @@ def test_a_put_with_a_ttl_or_a_lease(client: Client, shell: Shell) -> None:
     assert shell.json(f"put k v --lease {lease}")["lease"] == lease
 
 
-def test_the_content_type_is_kept(client: Client, shell: Shell) -> None:
+def test_content_type_is_preserved_between_client_and_cli(client: Client, shell: Shell) -> None:
     client.put("k", "v", content_type="text/x")
     assert shell.json("get k")["content_type"] == "text/x"
     shell.output("put k v --content-type text/y")
     assert client.get("k").content_type == "text/y"
 
 
-def test_old_revisions_until_they_are_compacted(client: Client, shell: Shell) -> None:
+def test_old_revision_is_readable_until_compacted(client: Client, shell: Shell) -> None:
     for value in "vw":
         client.put("k", value)
     assert client.get("k", revision=1).text == shell.output("get k --revision 1") == "v"
@@ -187,14 +193,14 @@ def test_old_revisions_until_they_are_compacted(client: Client, shell: Shell) ->
         next(watch)
 
 
-def test_a_poll_waits_for_a_change(client: Client) -> None:
+def test_poll_returns_newer_version_or_none_on_timeout(client: Client) -> None:
     for value in "vw":
         client.put("k", value)
     assert client.poll("k", since=1, wait=30).item.text == "w"
     assert client.poll("k", since=2, wait=30) is None
 
 
-def test_conditions(client: Client) -> None:
+def test_conditional_put_and_delete_raise_if_condition_fails(client: Client) -> None:
     for value in "uv":
         client.put("k", value)
     for condition in ({"if_absent": True}, {"if_revision": 1}):
@@ -206,7 +212,7 @@ def test_conditions(client: Client) -> None:
         client.delete("k", if_revision=2)
 
 
-def test_ranges_are_listed(client: Client, shell: Shell) -> None:
+def test_listing_honors_prefix_bounds_limit_and_delimiter(client: Client, shell: Shell) -> None:
     for key in ("k/1", "k/2", "k/3/x"):
         client.put(key, "v")
     assert [item.key for item in client.scan("k/")] == ["k/1", "k/2", "k/3/x"]
@@ -218,7 +224,7 @@ def test_ranges_are_listed(client: Client, shell: Shell) -> None:
     assert shell.json("list k/ --delimiter /")[-1] == {"prefix": "k/3/"}
 
 
-def test_ranges_are_deleted(client: Client, shell: Shell) -> None:
+def test_range_delete_requires_prefix_or_bounds_and_reports_count(client: Client, shell: Shell) -> None:
     for key in ("a1", "a2", "b", "c1", "c2", "d"):
         client.put(key, "v")
     with pytest.raises(BadRequest):
@@ -230,7 +236,7 @@ def test_ranges_are_deleted(client: Client, shell: Shell) -> None:
     assert shell.output("delete d --end e").startswith("deleted 1 key ")
 
 
-def test_a_watch(client: Client) -> None:
+def test_watch_replays_from_revision_with_optional_previous_value(client: Client) -> None:
     client.put("k", "v")
     client.delete("k")
     with client.watch("k", from_revision=1) as watch:
@@ -254,7 +260,9 @@ def test_a_watch(client: Client) -> None:
     ],
     ids=str,
 )
-def test_consistency_levels(client: Client, shell: Shell, options: dict[str, Any]) -> None:
+def test_client_and_cli_read_at_every_consistency_level(
+    client: Client, shell: Shell, options: dict[str, Any]
+) -> None:
     client.put("k", "v")
     read = client.read("k", **options)
     level = options.get("consistency", "linearizable")
@@ -265,7 +273,7 @@ def test_consistency_levels(client: Client, shell: Shell, options: dict[str, Any
     assert (shell.output(f"get k {words}"), shell.output(f"list k {words}")) == ("v", "k\tv\n")
 
 
-def test_an_idempotency_key_is_for_one_write(client: Client, shell: Shell) -> None:
+def test_idempotency_key_deduplicates_retry_and_rejects_different_write(client: Client, shell: Shell) -> None:
     assert client.increment("n", idempotency_key="a") == client.increment("n", idempotency_key="a")
     with pytest.raises(RaftkvError) as caught:
         client.delete("n", idempotency_key="a")
@@ -275,7 +283,9 @@ def test_an_idempotency_key_is_for_one_write(client: Client, shell: Shell) -> No
     shell.output("delete k --idempotency-key b", code=1)
 
 
-def test_errors(client: Client, shell: Shell) -> None:
+def test_bad_requests_raise_typed_errors_and_unknown_option_exits_with_2(
+    client: Client, shell: Shell
+) -> None:
     with pytest.raises(NoSuchLease) as caught:
         client.keep_alive(10**15)
     assert (caught.value.status, caught.value.outcome) == (404, "not_applied")
@@ -297,7 +307,9 @@ def test_consistency_error_names_equivalent_level(
         assert hint in shell.output(f"{command} --consistency {name}", code=2)
 
 
-def test_without_a_majority_only_stale_reads_work(node: RestNode, client: Client, shell: Shell) -> None:
+def test_default_read_fails_without_quorum_but_stale_read_succeeds(
+    node: RestNode, client: Client, shell: Shell
+) -> None:
     client.put("k", "v")
     node.service.barrier_error = NoQuorum("no leader")
     with pytest.raises(NoQuorum):
@@ -305,24 +317,24 @@ def test_without_a_majority_only_stale_reads_work(node: RestNode, client: Client
     assert client.get("k", consistency="stale").text == shell.output("get k --consistency stale") == "v"
 
 
-def test_any_option_may_come_from_a_file(client: Client, shell: Shell, tmp_path: Path) -> None:
+def test_output_option_is_read_from_config_file(client: Client, shell: Shell, tmp_path: Path) -> None:
     client.put("k", "v")
     (tmp_path / "raftkv.toml").write_text('output = "json"')
     assert json.loads(shell.output(f"--config {tmp_path}/raftkv.toml get k"))["value"] == "v"
 
 
-# -- leases, and what is made of them. Their commands have files of their own. -------------------------------
+# -- leases and the recipes built on them (their commands are tested in separate files) ----------------------
 
 
-def test_a_lease(client: Client) -> None:
+def test_lease_can_be_renewed_and_revoking_deletes_its_keys(client: Client) -> None:
     lease = client.grant(30).lease
     client.put("k", "v", lease=lease)
     assert (client.keep_alive(lease).ttl_s, client.lease(lease).keys) == (30, ("k",))
-    assert [each.lease for each in client.leases()] == [lease]
+    assert [info.lease for info in client.leases()] == [lease]
     assert (client.revoke(lease).deleted, client.get("k")) == (1, None)
 
 
-def test_a_lock(client: Client) -> None:
+def test_lock_excludes_second_holder_and_is_released_on_exit(client: Client) -> None:
     with client.lock("job", ttl=30, wait=1) as lock:
         assert client.lock_info("job").holder.fencing_token == lock.fencing_token > 0
         with pytest.raises(LockHeld):
@@ -330,7 +342,7 @@ def test_a_lock(client: Client) -> None:
     assert client.lock_info("job").holder is None
 
 
-def test_an_election(client: Client) -> None:
+def test_leader_publishes_proclaimed_value_and_resigns_on_exit(client: Client) -> None:
     with client.campaign("cron", "me", ttl=30) as leadership:
         leadership.proclaim("busy")
         with client.observe("cron") as leaders:
@@ -338,7 +350,7 @@ def test_an_election(client: Client) -> None:
     assert client.leader("cron") is None
 
 
-def test_a_service(client: Client) -> None:
+def test_registered_service_instance_is_listed_and_can_be_deregistered(client: Client) -> None:
     with client.register("web", "h:80", id="i", ttl=30) as registration:
         assert registration.listed
         assert (client.instances("web")[0].address, list(client.services())) == ("h:80", ["web"])
@@ -350,5 +362,5 @@ def test_a_service(client: Client) -> None:
 # -- the cluster ---------------------------------------------------------------------------------------------
 
 
-def test_a_transfer(client: Client) -> None:
+def test_leadership_transfer_returns_new_leader(client: Client) -> None:
     assert client.transfer("n2").leader == "n2"

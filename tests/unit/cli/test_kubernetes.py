@@ -1,4 +1,4 @@
-"""What the chart's hook does before an installation, an upgrade and a rollback."""
+"""Tests for the Helm chart's pre-install, pre-upgrade and pre-rollback hooks."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class World:
         self.pods[node]["status"] = {}
 
 
-def test_an_installation_creates_the_secrets_that_are_missing() -> None:
+def test_install_creates_missing_secrets_and_keeps_existing_ones() -> None:
     world = World(None, secrets={"kv-root-token": {"root.token": "mine"}})
     world.prepare(HelmReleaseChange(3, certificate_hosts=["kv", "*.kv-peers"]))
     assert world.secrets["kv-root-token"] == {"root.token": "mine"}
@@ -82,13 +82,13 @@ def test_an_installation_creates_the_secrets_that_are_missing() -> None:
     assert {"kv", "*.kv-peers", NODE_URI} <= {name.value for name in names}
 
 
-def test_an_installation_leaves_the_certificate_to_an_issuer() -> None:
+def test_install_without_certificate_hosts_creates_no_tls_secret() -> None:
     world = World(None)
     world.prepare(HelmReleaseChange(3))
     assert world.secrets.keys() == {"kv-root-token"}
 
 
-def test_an_installation_needs_a_pod_for_each_disk_that_was_left() -> None:
+def test_install_is_rejected_with_fewer_members_than_leftover_volumes() -> None:
     world = World(5)
     world.replicas = None
     with pytest.raises(CliError, match="--set members=5"):
@@ -100,7 +100,7 @@ def test_an_installation_needs_a_pod_for_each_disk_that_was_left() -> None:
     "change",
     [HelmReleaseChange(3), HelmReleaseChange(3, may_scale=True), HelmReleaseChange(5, may_scale=True)],
 )
-def test_an_upgrade_of_a_working_cluster_removes_nothing(change: HelmReleaseChange) -> None:
+def test_upgrade_of_healthy_cluster_removes_no_members_or_volumes(change: HelmReleaseChange) -> None:
     world = World(3)
     world.prepare(change)
     assert not world.changes
@@ -123,7 +123,7 @@ OBSTACLES = {
 
 @pytest.mark.parametrize("replicas", [5, 3])
 @pytest.mark.parametrize("obstacle", OBSTACLES)
-def test_an_upgrade_is_refused_while_a_member_is_out(obstacle: str, replicas: int) -> None:
+def test_upgrade_is_rejected_while_cluster_is_unhealthy(obstacle: str, replicas: int) -> None:
     world = World(5, restore="left in place")
     OBSTACLES[obstacle](world)
     with pytest.raises(CliError, match=f"Upgrade refused: .*{obstacle}.*--no-hooks"):
@@ -131,7 +131,7 @@ def test_an_upgrade_is_refused_while_a_member_is_out(obstacle: str, replicas: in
     assert not world.changes
 
 
-def test_scaling_down_removes_members_that_are_out_first_and_then_the_disks() -> None:
+def test_scale_down_removes_unhealthy_members_first_and_volumes_last() -> None:
     world = World(5)
     world.fail("kv-4")
     world.prepare(HelmReleaseChange(3, may_scale=True))
@@ -141,7 +141,7 @@ def test_scaling_down_removes_members_that_are_out_first_and_then_the_disks() ->
     assert list(world.listed) == ["kv-0", "kv-1", "kv-2"]
 
 
-def test_scaling_up_keeps_members_whose_pods_were_stopped_by_hand() -> None:
+def test_scale_up_keeps_members_whose_pods_were_stopped_manually() -> None:
     world = World(5)
     world.fail("kv-3")
     world.fail("kv-4")
@@ -153,7 +153,7 @@ def test_scaling_up_keeps_members_whose_pods_were_stopped_by_hand() -> None:
 @pytest.mark.parametrize(
     "change", [HelmReleaseChange(3), HelmReleaseChange(7), HelmReleaseChange(3, is_rollback=True)]
 )
-def test_the_number_of_members_only_changes_on_request(change: HelmReleaseChange) -> None:
+def test_member_count_change_is_rejected_unless_scaling_is_allowed(change: HelmReleaseChange) -> None:
     world = World(5)
     with pytest.raises(CliError, match="would change the number of members from 5"):
         world.prepare(change)
@@ -167,18 +167,18 @@ def test_the_number_of_members_only_changes_on_request(change: HelmReleaseChange
         HelmReleaseChange(3, restore_digest="old", is_rollback=True),
     ],
 )
-def test_a_restore_and_a_rollback_need_no_working_member(change: HelmReleaseChange) -> None:
+def test_restore_and_rollback_are_allowed_while_cluster_is_down(change: HelmReleaseChange) -> None:
     world = World(3, restore="old", answers=False)
     world.pods.clear()
     world.prepare(change)
 
 
-def test_a_rollback_never_restores() -> None:
+def test_rollback_that_would_trigger_restore_is_rejected() -> None:
     with pytest.raises(CliError, match="would replace the data"):
         World(3, restore="second").prepare(HelmReleaseChange(3, restore_digest="first", is_rollback=True))
 
 
-def test_a_restore_removes_no_members() -> None:
+def test_restore_combined_with_scale_down_is_rejected() -> None:
     with pytest.raises(CliError, match="scale down afterwards"):
         World(5).prepare(HelmReleaseChange(3, may_scale=True, restore_digest="new"))
 
@@ -198,13 +198,17 @@ def verify_backup(source: Path, moment: str) -> Result:
 @pytest.mark.parametrize(
     ("moment", "reason"), [("latest", "has no backup"), ("noon", "is not a point in time")]
 )
-def test_restore_is_refused_if_backup_cannot_be_read(moment: str, reason: str, tmp_path: Path) -> None:
+def test_restore_is_rejected_if_backup_is_missing_or_time_is_invalid(
+    moment: str, reason: str, tmp_path: Path
+) -> None:
     result = verify_backup(tmp_path, moment)
     assert result.exit_code == 1
     assert "Restore refused" in result.output
     assert reason in result.output
 
 
-def test_finished_restore_does_not_need_its_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verify_backup_hook_passes_without_backup_once_restore_has_finished(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(hooks, "_fetch_restore_pending_reason", lambda endpoints, mark: "")
     assert verify_backup(tmp_path, "").exit_code == 0

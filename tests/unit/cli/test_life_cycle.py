@@ -1,4 +1,4 @@
-"""The table of the life cycle, for the commands that run a COMMAND, in virtual time."""
+"""Tests for the lifecycle of commands that supervise a child: shutdown, failures, outages and restarts."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ COMMANDS = {
     "cron": ("cron", "report", "* * * * *"),
 }
 QUEUES = {"lock": JOB, "election": CRON}
-ONCE = ("lock", "election", "service", "exec")  # they run their command once
+ONCE = ("lock", "election", "service", "exec")
 FOREVER_MS = 10**9
 OUTAGES = pytest.mark.parametrize(
     "error", [NoQuorum("no leader"), Unauthenticated("the token has expired")], ids=["outage", "token"]
@@ -75,22 +75,22 @@ def stopped_while_it_works(children: FakeChildren, work_ms: int, code: int = 0) 
     children.program = program
 
 
-# -- an orderly stop, and the end of the grace period --------------------------------------------------------
+# -- graceful shutdown and the grace period ------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", ONCE)
-def test_a_command_is_told_to_stop_and_may_finish(node: RestNode, children: FakeChildren, name: str) -> None:
+def test_child_receives_sigterm_and_may_finish_within_grace_period(
+    node: RestNode, children: FakeChildren, name: str
+) -> None:
     stopped_while_it_works(children, 9_000, code=7)
     children.ignores_sigterm = True
     result = supervise(node, name)
     assert (result.exit_code, result.output, len(node.service.machine.leases)) == (7, "", 0)
-    assert [each.signals for each in children] == [[("first", "SIGTERM", 1)]]
+    assert [child.signals for child in children] == [[("first", "SIGTERM", 1)]]
 
 
 @pytest.mark.parametrize("name", ONCE)
-def test_a_command_is_killed_when_the_grace_period_ends(
-    node: RestNode, children: FakeChildren, name: str
-) -> None:
+def test_child_is_killed_when_grace_period_ends(node: RestNode, children: FakeChildren, name: str) -> None:
     stopped_while_it_works(children, FOREVER_MS)
     children.ignores_sigterm = True
     assert supervise(node, name, "--grace", "3s").exit_code == 128 + signal.SIGKILL
@@ -98,7 +98,9 @@ def test_a_command_is_killed_when_the_grace_period_ends(
 
 
 @pytest.mark.parametrize("name", ONCE)
-def test_a_signal_to_reload_begins_no_grace_period(node: RestNode, children: FakeChildren, name: str) -> None:
+def test_sighup_is_forwarded_without_starting_grace_period(
+    node: RestNode, children: FakeChildren, name: str
+) -> None:
     async def program() -> None:
         children.signal_raftkv(signal.SIGHUP)
         await advance(3_000)
@@ -109,10 +111,10 @@ def test_a_signal_to_reload_begins_no_grace_period(node: RestNode, children: Fak
 
 
 @pytest.mark.parametrize("name", QUEUES)
-def test_a_lock_is_kept_until_the_group_is_gone(
+def test_lock_is_held_until_whole_process_group_exits(
     loop: MemoryLoop, node: RestNode, children: FakeChildren, name: str
 ) -> None:
-    """Its lease is renewed meanwhile, so the grace period may be longer than the TTL."""
+    """The lease is still renewed, so the grace period may be longer than the TTL."""
     holders = []
     loop.call_later(7, lambda: holders.extend(leases_in(node, QUEUES[name])))
     children.have_workers = True
@@ -122,7 +124,9 @@ def test_a_lock_is_kept_until_the_group_is_gone(
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_a_stop_ends_in_time_during_an_outage(node: RestNode, children: FakeChildren, name: str) -> None:
+def test_shutdown_during_outage_is_bounded_by_release_timeout(
+    node: RestNode, children: FakeChildren, name: str
+) -> None:
     stopped = []
 
     async def program() -> None:
@@ -137,7 +141,7 @@ def test_a_stop_ends_in_time_during_an_outage(node: RestNode, children: FakeChil
     assert time.monotonic() - stopped[0] < 1 + RELEASE_TIMEOUT_S + 0.5
 
 
-def test_a_service_leaves_the_list_when_its_stop_begins(node: RestNode, children: FakeChildren) -> None:
+def test_service_is_deregistered_as_soon_as_shutdown_starts(node: RestNode, children: FakeChildren) -> None:
     async def program() -> int:
         children.signal_raftkv()
         await advance(1_000)
@@ -148,23 +152,23 @@ def test_a_service_leaves_the_list_when_its_stop_begins(node: RestNode, children
     assert supervise(node, "service").exit_code == 0
 
 
-def test_a_sidecar_stops_without_an_error(
+def test_service_sidecar_deregisters_and_exits_with_0_on_sigterm(
     loop: MemoryLoop, node: RestNode, children: FakeChildren, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
         "raftkv.cli.coordination.service.BackgroundHealthChecker", lambda *_: AsyncMock(is_healthy=True)
     )
-    news = Mock(get=Mock(side_effect=lambda timeout: loop.run_until(lambda: news.put.called)))
-    monkeypatch.setattr("raftkv.cli.coordination.service.SimpleQueue", lambda: news)
+    events = Mock(get=Mock(side_effect=lambda timeout: loop.run_until(lambda: events.put.called)))
+    monkeypatch.setattr("raftkv.cli.coordination.service.SimpleQueue", lambda: events)
     monkeypatch.setattr("raftkv.cli.coordination.service.run_in_daemon_thread", Mock())
     loop.call_later(1, children.signal_raftkv)
     result = run(node, *COMMANDS["service"], "--check-command", "true")
     assert (result.exit_code, result.output, leases_in(node, WEB)) == (0, "", [])
-    news.get.assert_called_once_with(timeout=None)
+    events.get.assert_called_once_with(timeout=None)
 
 
 def stop_before_the_start(children: FakeChildren, patch: pytest.MonkeyPatch) -> None:
-    """SIGTERM comes just before a command starts. An exit is swallowed, as it is in a finalizer."""
+    """Deliver SIGTERM just before the child starts. SystemExit is swallowed, as in a finalizer."""
 
     def late_child(*arguments: Any, **options: Any) -> object:
         with suppress(SystemExit):
@@ -177,20 +181,20 @@ def stop_before_the_start(children: FakeChildren, patch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_a_stop_just_before_the_start_begins_the_grace_period(
+def test_sigterm_just_before_child_starts_still_starts_grace_period(
     node: RestNode, children: FakeChildren, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     stop_before_the_start(children, monkeypatch)
     result = supervise(node, name, "--grace", "3s")
-    code, told_s, killed_s = (128 + signal.SIGKILL, 0, 3) if name in ONCE else (0, 3, 4)
-    assert [each.signals for each in children] == [
-        [("first", "SIGTERM", told_s), ("all", "SIGKILL", killed_s)]
+    code, terminated_s, killed_s = (128 + signal.SIGKILL, 0, 3) if name in ONCE else (0, 3, 4)
+    assert [child.signals for child in children] == [
+        [("first", "SIGTERM", terminated_s), ("all", "SIGKILL", killed_s)]
     ]
     assert (result.exit_code, len(node.service.machine.leases)) == (code, 0)
 
 
 def work_on_jobs(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
-    """Let ``Client.work`` call its function for so many jobs outside of the loop, where that can block."""
+    """Make ``Client.work`` handle ``count`` jobs outside the event loop, where the handler can block."""
 
     def work(client: Client, functions: dict[Queue, Callable[[Job], None]], **options: object) -> None:
         ((queue, function),) = functions.items()
@@ -200,7 +204,7 @@ def work_on_jobs(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
     monkeypatch.setattr(Client, "work", work)
 
 
-def test_a_worker_that_cannot_create_processes_pauses_longer_and_uses_no_attempt(
+def test_worker_backs_off_on_spawn_failure_without_consuming_job_attempt(
     node: RestNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tried_s = []
@@ -214,13 +218,13 @@ def test_a_worker_that_cannot_create_processes_pauses_longer_and_uses_no_attempt
     run(node, "queue", "put", "mail", "hello")
     result = run(node, "queue", "work", "mail", "--max-attempts", "1", "--ttl", "1h", "--", "true")
     assert result.stderr.count("can't start true: too many processes") == 4
-    pauses_s = [later - earlier for earlier, later in pairwise(tried_s)]
-    assert all(pause_s >= least_s for pause_s, least_s in zip(pauses_s, (0.75, 1.5, 3), strict=True))
+    delays_s = [later - earlier for earlier, later in pairwise(tried_s)]
+    assert all(delay_s >= least_s for delay_s, least_s in zip(delays_s, (0.75, 1.5, 3), strict=True))
     with Client(node.url, learn=False) as client, client.queue("mail").get() as job:
         assert job.attempt == 1
 
 
-def test_a_job_that_is_claimed_at_a_stop_returns_without_using_an_attempt(
+def test_job_claimed_during_shutdown_is_requeued_without_consuming_attempt(
     node: RestNode, children: FakeChildren, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     work_on_jobs(monkeypatch, 1)
@@ -235,7 +239,7 @@ def test_a_job_that_is_claimed_at_a_stop_returns_without_using_an_attempt(
 @pytest.mark.parametrize(
     ("wall_ms", "said"), [(86_400_000 * 365, "1971-01-01 00:01:00+00:00, "), (None, "unknown")]
 )
-def test_the_next_runs_are_by_the_clock_of_the_cluster(
+def test_cron_computes_next_runs_from_cluster_clock(
     loop: MemoryLoop, node: RestNode, children: FakeChildren, wall_ms: int | None, said: str
 ) -> None:
     node.service.status_report = LEADER_STATUS | {"wall_ms": wall_ms}
@@ -248,51 +252,53 @@ def test_the_next_runs_are_by_the_clock_of_the_cluster(
     ("work_ms", "status", "signals"),
     [(2_000, "succeeded", []), (FOREVER_MS, "interrupted", [("first", "SIGTERM", 4), ("all", "SIGKILL", 5)])],
 )
-def test_a_scheduled_run_may_finish_within_the_grace_period(
+def test_shutdown_interrupts_cron_run_only_after_grace_period(
     node: RestNode, children: FakeChildren, work_ms: int, status: str, signals: list[object]
 ) -> None:
     stopped_while_it_works(children, work_ms)
     children.ignores_sigterm = True
     assert supervise(node, "cron", "--grace", "3s").exit_code == 0
-    assert ([each.signals for each in children], len(node.service.machine.leases)) == ([signals], 0)
-    assert [each.status for each in runs(node)] == [status]
+    assert ([child.signals for child in children], len(node.service.machine.leases)) == ([signals], 0)
+    assert [record.status for record in runs(node)] == [status]
 
 
-def test_an_idle_schedule_stops_without_an_error(
-    loop: MemoryLoop, node: RestNode, children: FakeChildren
-) -> None:
+def test_idle_cron_exits_with_0_on_sigterm(loop: MemoryLoop, node: RestNode, children: FakeChildren) -> None:
     loop.call_later(1, children.signal_raftkv)
     assert (supervise(node, "cron").exit_code, children, len(node.service.machine.leases)) == (0, [], 0)
 
 
-def test_a_stop_uses_no_attempt_of_a_scheduled_run(node: RestNode, children: FakeChildren) -> None:
+def test_shutdown_does_not_consume_attempt_of_cron_run(node: RestNode, children: FakeChildren) -> None:
     stopped_while_it_works(children, FOREVER_MS)
     for _ in range(3):
         assert supervise(node, "cron", "--grace", "100ms", "--retry", "--max-attempts", "1").exit_code == 0
-    assert len({each.variables["RAFTKV_DUE"] for each in children}) == 1
+    assert len({child.variables["RAFTKV_DUE"] for child in children}) == 1
 
 
 # -- a command fails, or hangs -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", ONCE)
-def test_a_failed_command_is_not_repeated(node: RestNode, children: FakeChildren, name: str) -> None:
+def test_failed_child_is_not_restarted_and_exit_code_is_propagated(
+    node: RestNode, children: FakeChildren, name: str
+) -> None:
     children.program = AsyncMock(return_value=7)
     assert (supervise(node, name).exit_code, len(children)) == (7, 1)
 
 
 @pytest.mark.parametrize("name", ONCE)
-def test_a_time_limit_kills_a_command(node: RestNode, children: FakeChildren, name: str) -> None:
+def test_child_exceeding_time_limit_is_killed_with_exit_code_124(
+    node: RestNode, children: FakeChildren, name: str
+) -> None:
     children.program = lambda: advance(FOREVER_MS)
     children.ignores_sigterm = True
     result = supervise(node, name, "--time-limit", "2s", "--grace", "1s")
     assert (result.exit_code, result.output) == (124, "The command has exceeded its time limit of 2 s\n")
-    assert [each.signals for each in children] == [[("first", "SIGTERM", 2), ("all", "SIGKILL", 3)]]
+    assert [child.signals for child in children] == [[("first", "SIGTERM", 2), ("all", "SIGKILL", 3)]]
     assert len(node.service.machine.leases) == 0
 
 
 def stop_in_run(children: FakeChildren, number: int, program: Callable[[], Awaitable[int | None]]) -> None:
-    """The runs before it do ``program``."""
+    """Send SIGTERM to raftkv during run ``number``. Earlier runs execute ``program``."""
 
     async def until_stopped() -> int | None:
         return await program() if len(children) < number else children.signal_raftkv()
@@ -300,20 +306,22 @@ def stop_in_run(children: FakeChildren, number: int, program: Callable[[], Await
     children.program = until_stopped
 
 
-def test_a_run_that_hangs_has_failed_and_the_schedule_goes_on(node: RestNode, children: FakeChildren) -> None:
+def test_cron_run_exceeding_time_limit_fails_and_schedule_continues(
+    node: RestNode, children: FakeChildren
+) -> None:
     stop_in_run(children, 2, lambda: advance(FOREVER_MS))
     assert supervise(node, "cron", "--time-limit", "1s").exit_code == 0
-    assert [each.error for each in runs(node)] == ["time limit of 1 s exceeded", None]
+    assert [record.error for record in runs(node)] == ["time limit of 1 s exceeded", None]
 
 
-def test_a_failing_run_is_retried_with_growing_delays_up_to_a_limit(
+def test_failed_cron_run_is_retried_with_backoff_up_to_max_attempts(
     node: RestNode, children: FakeChildren
 ) -> None:
     stop_in_run(children, 5, AsyncMock(return_value=7))
     assert "exit code 7" in supervise(node, "cron", "--retry", "--max-attempts", "4").stderr
-    dues = [each.variables["RAFTKV_DUE"] for each in children]
-    assert [dues.count(each) for each in sorted(set(dues))] == [4, 1]
-    first, second, third = (later.began_s - each.began_s for each, later in pairwise(children[:4]))
+    dues = [child.variables["RAFTKV_DUE"] for child in children]
+    assert [dues.count(due) for due in sorted(set(dues))] == [4, 1]
+    first, second, third = (later.began_s - earlier.began_s for earlier, later in pairwise(children[:4]))
     assert 0.5 < first < second < third
     assert node.service.machine.client_sessions.export_sessions()  # so its writes can be retried
 
@@ -323,7 +331,7 @@ def test_a_failing_run_is_retried_with_growing_delays_up_to_a_limit(
 
 @OUTAGES
 @pytest.mark.parametrize("name", QUEUES)
-def test_a_waiter_queues_again(
+def test_waiter_rejoins_queue_after_losing_lease_during_outage(
     loop: MemoryLoop, node: RestNode, children: FakeChildren, name: str, error: RaftkvError
 ) -> None:
     async def disturb() -> None:
@@ -344,18 +352,18 @@ def test_a_waiter_queues_again(
     assert 1 <= result.stderr.count("Retrying the ") < 10
 
 
-def test_a_waiter_gives_up_when_its_wait_is_over(
+def test_lock_wait_expires_on_time_during_outage(
     loop: MemoryLoop, node: RestNode, children: FakeChildren
 ) -> None:
     node.run(hold(node, JOB))
     loop.call_later(1, fail_with, node, NoQuorum("no leader"))
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     assert supervise(node, "lock", "--wait", "20s", "--timeout", "1s").exit_code != 0
-    assert (children, time.monotonic() - began_s) == ([], pytest.approx(22, abs=2))
+    assert (children, time.monotonic() - started_s) == ([], pytest.approx(22, abs=2))
 
 
 @pytest.mark.deep
-def test_a_standby_waits_for_more_than_an_hour(
+def test_lock_without_wait_limit_is_acquired_after_more_than_an_hour(
     loop: MemoryLoop, node: RestNode, children: FakeChildren
 ) -> None:
     node.run(hold(node, JOB))
@@ -364,14 +372,16 @@ def test_a_standby_waits_for_more_than_an_hour(
 
 
 @pytest.mark.parametrize("name", ONCE)
-def test_a_wrong_token_at_the_start_is_an_error(node: RestNode, children: FakeChildren, name: str) -> None:
+def test_invalid_token_at_startup_fails_without_starting_child(
+    node: RestNode, children: FakeChildren, name: str
+) -> None:
     fail_with(node, Unauthenticated("no such token"))
     assert (supervise(node, name).exit_code, children) == (1, [])
 
 
 @OUTAGES
 @pytest.mark.parametrize("name", ["service", "exec"])
-def test_what_needs_no_lease_keeps_running(
+def test_service_and_exec_keep_child_running_during_outage(
     loop: MemoryLoop, node: RestNode, children: FakeChildren, name: str, error: RaftkvError
 ) -> None:
     async def program() -> None:
@@ -383,12 +393,12 @@ def test_what_needs_no_lease_keeps_running(
 
     children.program = program
     result = supervise(node, name, "--timeout", "2s")
-    assert (result.exit_code, [each.signals for each in children]) == (0, [[]])
+    assert (result.exit_code, [child.signals for child in children]) == (0, [[]])
     assert ("unavailable" if isinstance(error, NoQuorum) else error.detail) in result.stderr
 
 
 @OUTAGES
-def test_a_service_whose_lease_has_expired_is_listed_again(
+def test_service_registers_again_after_losing_lease(
     node: RestNode, children: FakeChildren, error: RaftkvError
 ) -> None:
     async def program() -> None:
@@ -403,10 +413,10 @@ def test_a_service_whose_lease_has_expired_is_listed_again(
 
 
 @OUTAGES
-def test_a_run_that_an_outage_has_stopped_is_retried(
+def test_cron_run_interrupted_by_outage_is_retried(
     loop: MemoryLoop, node: RestNode, children: FakeChildren, error: RaftkvError
 ) -> None:
-    """It is stopped before the lease ends, and a late renewal saves that."""
+    """The run is stopped before its lease expires, and a late renewal then keeps the lease alive."""
 
     async def program() -> None:
         fail_with(node, error)
@@ -417,11 +427,11 @@ def test_a_run_that_an_outage_has_stopped_is_retried(
 
     stop_in_run(children, 2, program)
     assert supervise(node, "cron", "--retry").exit_code == 0
-    assert len({each.variables["RAFTKV_DUE"] for each in children}) == 1
-    assert [each.status for each in runs(node)] == ["interrupted", "succeeded"]
+    assert len({child.variables["RAFTKV_DUE"] for child in children}) == 1
+    assert [record.status for record in runs(node)] == ["interrupted", "succeeded"]
 
 
-def test_exec_follows_its_keys_again_after_any_error(
+def test_exec_resumes_watching_keys_after_permission_error(
     loop: MemoryLoop, node: RestNode, children: FakeChildren
 ) -> None:
     async def program() -> None:
@@ -436,13 +446,15 @@ def test_exec_follows_its_keys_again_after_any_error(
 
     children.program = program
     assert "the role was changed" in supervise(node, "exec").stderr
-    assert [each.variables["COLOUR"] for each in children] == ["red", "blue"]
+    assert [child.variables["COLOUR"] for child in children] == ["red", "blue"]
 
 
 # -- the keys of exec ----------------------------------------------------------------------------------------
 
 
-def test_a_prefix_leaves_out_its_neighbours(node: RestNode, children: FakeChildren, tmp_path: Path) -> None:
+def test_exec_prefix_matches_only_whole_path_segments(
+    node: RestNode, children: FakeChildren, tmp_path: Path
+) -> None:
     for key in ("shop-admin/password", "shopping/cart"):
         node.run(put(node, key, "secret"))
     (tmp_path / "raftkv.toml").write_text('[exec]\nprefix = "shop"')
@@ -451,7 +463,7 @@ def test_a_prefix_leaves_out_its_neighbours(node: RestNode, children: FakeChildr
         assert children[-1].variables == {"COLOUR": "red"}
 
 
-def test_later_prefixes_take_precedence(node: RestNode, children: FakeChildren) -> None:
+def test_later_exec_prefix_overrides_earlier_prefix(node: RestNode, children: FakeChildren) -> None:
     for key in ("common/colour", "common/size"):
         node.run(put(node, key, "default"))
     result = run(node, "exec", "--prefix", "common", "--prefix", "shop", "--prefix", "shpo", "--", "work")
@@ -459,7 +471,7 @@ def test_later_prefixes_take_precedence(node: RestNode, children: FakeChildren) 
     assert result.stderr == "Warning: there are no keys below 'shpo/'\n"
 
 
-def test_one_restart_follows_when_changes_have_settled(
+def test_exec_restarts_child_once_after_burst_of_changes(
     loop: MemoryLoop, node: RestNode, children: FakeChildren
 ) -> None:
     async def change() -> None:
@@ -470,13 +482,13 @@ def test_one_restart_follows_when_changes_have_settled(
     loop.start(change())
     children.program = lambda: advance(6_000)
     assert supervise(node, "exec", "--prefix", "common").exit_code == 0
-    assert [(len(each.variables), each.signals) for each in children] == [
+    assert [(len(child.variables), child.signals) for child in children] == [
         (1, [("first", "SIGTERM", 4)]),
         (7, []),
     ]
 
 
-def test_changes_that_never_settle_cause_a_restart_too(
+def test_exec_restarts_child_even_if_keys_change_continuously(
     loop: MemoryLoop, node: RestNode, children: FakeChildren
 ) -> None:
     async def change() -> None:
@@ -490,7 +502,7 @@ def test_changes_that_never_settle_cause_a_restart_too(
     assert len(children) > 1
 
 
-def test_a_stop_during_a_restart_starts_nothing(node: RestNode, children: FakeChildren) -> None:
+def test_sigterm_during_exec_restart_starts_no_new_child(node: RestNode, children: FakeChildren) -> None:
     async def program() -> int:
         await put(node, "shop/colour", "blue")
         await advance(3_000)

@@ -1,4 +1,4 @@
-"""What ``raftkv local`` plans and refuses before it starts any node."""
+"""Tests for the planning and validation that ``raftkv local`` does before it starts any node."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from raftkv.cli.node.local_groups import resolve_group_directories
 from raftkv.cli.output import CliError
 
 
-def test_a_directory_of_another_cluster_size_is_refused(tmp_path: Path) -> None:
+def test_data_directory_with_different_node_count_is_rejected(tmp_path: Path) -> None:
     for name in ("n1", "n2", "n3"):
         (tmp_path / name).mkdir()
     result = CliRunner().invoke(main, ["local", "--nodes", "5", "--data-dir", str(tmp_path)])
     assert (result.exit_code, "has the data of 3 nodes: use --nodes 3" in result.stderr) == (1, True)
 
 
-def test_other_groups_than_those_of_the_data_are_refused(tmp_path: Path) -> None:
+def test_group_layout_must_match_existing_data_except_for_added_groups(tmp_path: Path) -> None:
     data = tmp_path / "one" / "n1", tmp_path / "two" / "g1" / "n1", tmp_path / "two" / "g2" / "n1"
     for directory in data:
         directory.mkdir(parents=True)
@@ -36,7 +36,7 @@ def test_other_groups_than_those_of_the_data_are_refused(tmp_path: Path) -> None
     )
 
 
-def test_the_nodes_stand_for_election_as_they_are_told(tmp_path: Path) -> None:
+def test_consensus_option_is_passed_to_nodes_only_if_given(tmp_path: Path) -> None:
     for node in plan_node_processes(3, 8001, tmp_path, None, "paxos"):
         assert "--consensus=paxos" in node.command
     for node in plan_node_processes(3, 8001, tmp_path, None, None):

@@ -1,4 +1,7 @@
-"""``raftkv lock``, ``lease`` and ``cron`` in virtual time. Real commands are in ``system/cli/test_child``."""
+"""Tests for ``raftkv lock``, ``lease`` and ``cron``, in virtual time.
+
+Real child processes are tested in ``tests/system/cli``.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ from tests.support.state_machine.encoded import encode_keep_alive, encode_put, e
 from tests.support.virtual_time import MemoryLoop, advance
 
 
-def test_the_command_runs_with_its_token_and_the_lock_is_released(
+def test_command_receives_fencing_token_and_lock_is_released_on_exit(
     node: RestNode, children: FakeChildren
 ) -> None:
     children.program = AsyncMock(return_value=7)
@@ -34,7 +37,7 @@ def test_the_command_runs_with_its_token_and_the_lock_is_released(
         assert (leases_in(node, JOB), len(node.service.machine.leases)) == ([], 0)
 
 
-def test_a_wait_that_is_over_runs_nothing(node: RestNode, children: FakeChildren) -> None:
+def test_wait_timeout_exits_1_without_running_command(node: RestNode, children: FakeChildren) -> None:
     node.run(hold(node, JOB))
     for wait in ("0s", "50ms"):
         result = run(node, "lock", "job", "--wait", wait, "--", "work")
@@ -44,7 +47,7 @@ def test_a_wait_that_is_over_runs_nothing(node: RestNode, children: FakeChildren
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])
-def test_a_terminal_is_told_that_it_waits(
+def test_waiting_message_is_printed_only_on_terminal(
     node: RestNode, monkeypatch: pytest.MonkeyPatch, is_terminal: bool
 ) -> None:
     monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: is_terminal)
@@ -54,27 +57,27 @@ def test_a_terminal_is_told_that_it_waits(
     assert result.output.startswith("Waiting for the lock job, for up to 0.01 s\n") == is_terminal
 
 
-def test_who_holds_it_is_shown(node: RestNode) -> None:
+def test_show_prints_lock_holder_or_exits_1_if_not_held(node: RestNode) -> None:
     result = run(node, "lock", "job", "--show")
     assert (result.exit_code, result.output) == (1, "Error: the lock job is not held\n")
     node.run(hold(node, JOB))
     result = run(node, "lock", "job", "--show")
-    shown = "HOLDER  FENCING TOKEN  LEASE  WAITING\n-       1              1      0\n"
-    assert (result.exit_code, result.output) == (0, shown)
-    found = json.loads(run(node, "lock", "job", "--show", "--output", "json").output)
-    assert found["holder"] == {"lease": 1, "fencing_token": 1, "value": ""}
+    expected = "HOLDER  FENCING TOKEN  LEASE  WAITING\n-       1              1      0\n"
+    assert (result.exit_code, result.output) == (0, expected)
+    lock_info = json.loads(run(node, "lock", "job", "--show", "--output", "json").output)
+    assert lock_info["holder"] == {"lease": 1, "fencing_token": 1, "value": ""}
     for arguments in (("job",), ("job", "--show", "--", "true")):
         assert run(node, "lock", *arguments).exit_code == 2
 
 
 @pytest.mark.usefixtures("command_loop")
-def test_no_node_answers() -> None:
+def test_lock_exits_4_when_no_node_responds() -> None:
     result = run_at(DEAD_URL, "lock", "job", "--timeout", "300ms", "--", "true")
     assert result.exit_code == 4
     assert result.output.startswith("Error: no node answered: ")
 
 
-def test_it_waits_and_keeps_its_lease_alive_meanwhile(
+def test_lease_is_renewed_while_waiting_for_lock(
     loop: MemoryLoop, node: RestNode, children: FakeChildren
 ) -> None:
     async def release_later() -> None:
@@ -90,7 +93,7 @@ def test_it_waits_and_keeps_its_lease_alive_meanwhile(
     assert (result.exit_code, result.output, len(children)) == (0, "", 1)
 
 
-def test_a_command_may_run_for_longer_than_the_ttl(node: RestNode, children: FakeChildren) -> None:
+def test_command_running_longer_than_ttl_succeeds(node: RestNode, children: FakeChildren) -> None:
     children.program = lambda: advance(20_000)
     assert run(node, "lock", "job", "--ttl", "6s", "--", "work").exit_code == 0
 
@@ -110,7 +113,7 @@ def test_forced_release_stops_command(
     assert "was lost, so the command was stopped: its entry was removed" in result.stderr
 
 
-def test_a_lease_that_ends_takes_the_command_with_it(node: RestNode, children: FakeChildren) -> None:
+def test_lease_expiry_stops_command(node: RestNode, children: FakeChildren) -> None:
     async def program() -> None:
         node.service.time_ms += 6000
         await node.service.propose(encode_tick())
@@ -124,22 +127,25 @@ def test_a_lease_that_ends_takes_the_command_with_it(node: RestNode, children: F
     )
 
 
-def test_a_command_is_told_before_the_lock_may_be_anothers(node: RestNode, children: FakeChildren) -> None:
+def test_command_is_stopped_before_lease_expires_when_renewal_fails(
+    node: RestNode, children: FakeChildren
+) -> None:
     async def program() -> None:
         node.service.propose_error = NoQuorum("no leader")
         await advance(60_000)
 
-    children.program, began_s = program, time.monotonic()
+    children.program = program
+    started_s = time.monotonic()
     result = run(node, "lock", "job", "--ttl", "6s", "--timeout", "3s", "--", "work")
-    assert (result.exit_code, children[0].stopped_at_s - began_s) == (1, pytest.approx(4, abs=0.1))
+    assert (result.exit_code, children[0].stopped_at_s - started_s) == (1, pytest.approx(4, abs=0.1))
     assert "Error: the lock job was lost, so the command was stopped: the lease " in result.stderr
     assert "release" not in result.stderr
 
 
-def test_a_command_is_not_started_while_a_renewal_is_overdue(
+def test_command_is_not_started_while_lease_renewal_is_overdue(
     loop: MemoryLoop, children: FakeChildren
 ) -> None:
-    """It would be stopped at once, and a standby that has waited for days would give up."""
+    """The command would be stopped immediately, and a standby that has waited for days would exit."""
     lease = SimpleNamespace(valid_until=loop.time() + 10, lost=False)
     loop.call_later(5, setattr, lease, "valid_until", loop.time() + 60)
     children.program = lambda: advance(1_000)
@@ -151,7 +157,7 @@ def test_a_command_is_not_started_while_a_renewal_is_overdue(
     assert len(children) == 1
 
 
-def test_a_lock_that_cannot_be_released(node: RestNode, children: FakeChildren) -> None:
+def test_failed_lock_release_warns_but_exits_0(node: RestNode, children: FakeChildren) -> None:
     async def program() -> None:
         node.service.propose_error = NoQuorum("no leader")
 
@@ -162,7 +168,7 @@ def test_a_lock_that_cannot_be_released(node: RestNode, children: FakeChildren) 
     assert result.stderr.endswith("). It expires within 60 s\n")
 
 
-def test_others_see_which_process_holds_it(node: RestNode, children: FakeChildren) -> None:
+def test_lock_holder_value_contains_process_id(node: RestNode, children: FakeChildren) -> None:
     async def program() -> None:
         async with AsyncClient(node.url, learn=False) as client:
             assert f"process {os.getpid()} on " in (await client.lock_info("job")).holder.value.decode()
@@ -175,13 +181,15 @@ def test_others_see_which_process_holds_it(node: RestNode, children: FakeChildre
     ("line", "command"),
     [("job -- true --tll -- x", "true --tll -- x"), ("job true", "true"), ("-- -job true", "true")],
 )
-def test_ways_to_give_the_command(node: RestNode, children: FakeChildren, line: str, command: str) -> None:
+def test_command_is_accepted_with_or_without_double_dash(
+    node: RestNode, children: FakeChildren, line: str, command: str
+) -> None:
     assert run(node, "lock", *line.split()).exit_code == 0
-    assert [" ".join(each.command) for each in children] == [command]
+    assert [" ".join(child.command) for child in children] == [command]
 
 
 @pytest.mark.usefixtures("children")
-def test_a_limit_lets_several_hold_the_lock(node: RestNode) -> None:
+def test_limit_option_caps_number_of_lock_holders(node: RestNode) -> None:
     with Client(node.url, learn=False) as client:
         for code in (0, 1):
             client.locks.acquire("job", client.grant(1000).lease, wait=0, limit=2)
@@ -201,13 +209,13 @@ def test_a_limit_lets_several_hold_the_lock(node: RestNode) -> None:
         ("service register web -- true now", "an argument is missing"),
     ],
 )
-def test_a_mistake_before_the_command_is_a_usage_error(node: RestNode, line: str, said: str) -> None:
+def test_invalid_arguments_before_double_dash_are_usage_errors(node: RestNode, line: str, said: str) -> None:
     result = run(node, *line.split())
     assert (result.exit_code, node.store.revision) == (2, 0)
     assert said in result.stderr
 
 
-def test_leases(node: RestNode) -> None:
+def test_lease_subcommands_print_results_and_fail_for_revoked_lease(node: RestNode) -> None:
     result = run(node, "lease", "grant", "30s")
     assert (result.exit_code, result.output) == (0, "1\n")
     result = run(node, "lease", "grant", "30s", "--id", "7", "--output", "json")
@@ -219,7 +227,7 @@ def test_leases(node: RestNode) -> None:
     assert run(node, "lease", "keepalive", "7").output == "renewed lease 7 for 30s\n"
     assert run(node, "lease", "list").output == ("LEASE  TTL  REMAINING\n1      30s  20s\n7      30s  30s\n")
     listed = json.loads(run(node, "lease", "list", "--output", "json").output)
-    assert [each["lease"] for each in listed] == [1, 7]
+    assert [lease["lease"] for lease in listed] == [1, 7]
     result = run(node, "lease", "revoke", "7")
     assert (result.exit_code, result.output) == (0, "revoked lease 7 and deleted 1 key\n")
     for verb in ("revoke", "keepalive", "get"):
@@ -235,6 +243,6 @@ def test_leases(node: RestNode) -> None:
 @pytest.mark.parametrize(
     "arguments", [["job"], ["job", "* * *", "--", "true"], ["{job}", "* * * * *", "--", "true"]]
 )
-def test_cron_refuses_wrong_arguments(node: RestNode, arguments: list[str]) -> None:
+def test_cron_rejects_invalid_arguments_without_writing(node: RestNode, arguments: list[str]) -> None:
     assert run(node, "cron", *arguments).exit_code == 2
     assert node.store.revision == 0

@@ -1,4 +1,4 @@
-"""``raftkv members`` and ``raftkv member``: requests, output and exit codes."""
+"""Tests for the requests, output and exit codes of ``raftkv members`` and ``raftkv member``."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def node(start_node: StartNode, monkeypatch: pytest.MonkeyPatch) -> FaultyNode:
     return node
 
 
-def test_the_table(node: FaultyNode) -> None:
+def test_members_table_shows_role_lag_health_and_note_per_member(node: FaultyNode) -> None:
     result = run_at(f"{DEAD_URL},{node.url}", "members")
     assert result.exit_code == 0
     assert result.output.splitlines() == [
@@ -47,7 +47,9 @@ def test_the_table(node: FaultyNode) -> None:
     ]
 
 
-def test_a_missing_leader_is_reported(node: FaultyNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_members_warns_of_stale_list_when_no_leader_is_known(
+    node: FaultyNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(
         node.service, "members", lambda: members(member("n1", "voter"), member("n2", "voter"))
     )
@@ -59,7 +61,7 @@ def test_a_missing_leader_is_reported(node: FaultyNode, monkeypatch: pytest.Monk
     )
 
 
-def test_json(node: FaultyNode) -> None:
+def test_members_json_output_contains_unmodified_member_list(node: FaultyNode) -> None:
     result = run_at(node.url, "members", "--output", "json")
     assert (result.exit_code, json.loads(result.output)["members"]) == (0, LIST)
 
@@ -68,7 +70,7 @@ def successor(**fields: Any) -> dict[str, Any]:
     return members(member("n1", "leader"), member("n4", "learner", promote=True, replaces="n1", **fields))
 
 
-def test_replace_waits_while_the_history_is_fetched(
+def test_replace_waits_while_new_member_fetches_history(
     node: FaultyNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lists = [*[successor(waiting="n4 is fetching")] * 4, members(member("n4", "leader"))]
@@ -77,7 +79,7 @@ def test_replace_waits_while_the_history_is_fetched(
     assert (result.exit_code, lists, result.stderr.count("Waiting: n4 is fetching")) == (0, [], 1)
 
 
-def test_replace_fails_if_the_successor_has_no_room_for_the_history(
+def test_replace_exits_1_with_reason_if_new_member_is_blocked(
     node: FaultyNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(node.service, "members", lambda: successor(blocked="no room"))
@@ -114,7 +116,7 @@ CHANGES: list[tuple[tuple[str, ...], str, dict[str, Any] | None, str]] = [
 
 
 @pytest.mark.parametrize(("arguments", "asked", "body", "says"), CHANGES)
-def test_a_change(
+def test_member_subcommand_sends_matching_request_and_prints_confirmation(
     node: FaultyNode, arguments: tuple[str, ...], asked: str, body: dict[str, Any] | None, says: str
 ) -> None:
     result = run_at(node.url, "member", *arguments)
@@ -129,20 +131,22 @@ def test_a_change(
     assert list(map(json.loads, node.bodies)) == ([] if body is None else [body])
 
 
-def test_only_a_member_can_be_removed(node: FaultyNode) -> None:
+def test_removing_unknown_member_fails_and_lists_members(node: FaultyNode) -> None:
     result = run_at(node.url, "member", "remove", "n9")
     assert (result.exit_code, len(node.requests)) == (1, 1), "the list was read, and nothing was changed"
     assert result.output == "Error: n9 is not a member. The members are n1, n2, n4, n5, n6, n7\n"
 
 
-def test_an_unknown_member_is_the_same_error_for_a_transfer(node: FaultyNode) -> None:
+def test_transfer_and_remove_print_same_error_for_unknown_member(node: FaultyNode) -> None:
     removal = run_at(node.url, "member", "remove", "n9")
     node.service.transfer_error = BadRequest("'n9' is not a member")
     transfer = run_at(node.url, "transfer", "n9")
     assert (transfer.exit_code, transfer.output) == (1, removal.output)
 
 
-def test_a_new_member_that_the_others_reject(node: FaultyNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_add_fails_for_rejected_member_but_not_for_unreachable_member(
+    node: FaultyNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     reason = "n1 rejects n2: another data directory is registered for it"
     rejected = [member("n1", "leader"), member("n2", "voter", healthy=False, rejected=reason)]
     monkeypatch.setattr(node.service, "members", lambda: members(*rejected))
@@ -155,7 +159,7 @@ def test_a_new_member_that_the_others_reject(node: FaultyNode, monkeypatch: pyte
     assert (result.exit_code, result.output.splitlines()[0][:14]) == (0, "n2 is a member"), "not started yet"
 
 
-def test_a_change_as_json(node: FaultyNode) -> None:
+def test_remove_json_output_contains_members_and_log_index(node: FaultyNode) -> None:
     result = run_at(node.url, "member", "remove", "n4", "--output", "json")
     assert json.loads(result.output) == members(*LIST) | {"index": 8}
 
@@ -171,7 +175,9 @@ def test_a_change_as_json(node: FaultyNode) -> None:
     ],
     ids=["refused", "no quorum", "unknown", "cut", "no node"],
 )
-def test_exit_codes(start_node: StartNode, failure: Fault, exit_code: int, says: str) -> None:
+def test_failed_promotion_prints_single_line_with_error_specific_exit_code(
+    start_node: StartNode, failure: Fault, exit_code: int, says: str
+) -> None:
     node = start_node(failure)
     result = run_at(node.url, "member", "promote", "n4", "--timeout", "1s")
     assert result.exit_code == exit_code, result.output
@@ -179,6 +185,6 @@ def test_exit_codes(start_node: StartNode, failure: Fault, exit_code: int, says:
     assert len(result.output.splitlines()) == 1
 
 
-def test_usage(node: FaultyNode) -> None:
+def test_missing_argument_or_unknown_subcommand_is_usage_error(node: FaultyNode) -> None:
     for arguments in (("add", "n4"), ("replace", "n2", "n4"), ("move", "n4"), ("demote", "n4")):
         assert run_at(node.url, "member", *arguments).exit_code == 2

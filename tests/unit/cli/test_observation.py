@@ -1,4 +1,4 @@
-"""Events of ``raftkv status --watch``, found by comparing two status reports."""
+"""Tests for the events and views that ``raftkv status --watch`` derives from successive status reports."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.cli.reports import NODES, report
 
 
 class Scene:
-    """An observer and its clock; ``events`` are all texts so far."""
+    """A ``ClusterObserver`` with a manual clock; ``events`` lists the text of its events."""
 
     def __init__(self) -> None:
         self.now_s = 100.0
@@ -40,23 +40,23 @@ def steady() -> Scene:
     return scene
 
 
-def test_the_first_look_tells_who_leads(steady: Scene) -> None:
+def test_first_poll_emits_single_event_naming_leader(steady: Scene) -> None:
     assert steady.events == ["n1 is the leader, term 3"]
 
 
-def test_nothing_new_is_no_event(steady: Scene) -> None:
+def test_commit_progress_alone_emits_no_event(steady: Scene) -> None:
     for role, node in (("leader", "n1"), ("follower", "n2"), ("follower", "n3")):
         steady.see(node, role, 3, "n1", commit=500)
     assert len(steady.events) == 1
 
 
-def test_a_leader_that_has_stepped_down_is_not_called_the_leader(steady: Scene) -> None:
+def test_unreachable_event_omits_leader_label_after_step_down(steady: Scene) -> None:
     steady.see("n1", "follower", 3)
     steady.lose("n1")
     assert steady.events[-1] == "n1 doesn't respond: connection refused"
 
 
-def test_a_failover_from_loss_to_return(steady: Scene) -> None:
+def test_failover_emits_outage_election_new_leader_and_recovery_events(steady: Scene) -> None:
     steady.now_s += 0.25
     steady.lose("n1")
     steady.see("n2", "candidate", 4)
@@ -74,7 +74,7 @@ def test_a_failover_from_loss_to_return(steady: Scene) -> None:
     ]
 
 
-def test_a_deposed_leader_that_has_not_noticed_is_not_the_leader(steady: Scene) -> None:
+def test_leader_with_stale_term_is_shown_as_old_leader(steady: Scene) -> None:
     steady.see("n2", "leader", 4, "n2")
     steady.see("n1", "leader", 3, "n1")
     leader = find_leader(steady.observer.nodes)
@@ -84,13 +84,13 @@ def test_a_deposed_leader_that_has_not_noticed_is_not_the_leader(steady: Scene) 
     assert steady.events[1:] == ["n2 is the leader, term 4 (n1 was last seen as leader 0.0 s ago)"]
 
 
-def test_a_leader_whose_term_is_over_does_not_lead(steady: Scene) -> None:
+def test_no_leader_is_found_once_candidate_has_higher_term(steady: Scene) -> None:
     steady.see("n2", "candidate", 4)
     assert find_leader(steady.observer.nodes) is None
     assert steady.events[1:] == ["n2 started an election, term 4", "no leader responds"]
 
 
-def test_a_node_that_is_dead_from_the_start() -> None:
+def test_node_unreachable_on_first_poll_is_reported() -> None:
     scene = Scene()
     scene.lose("n1")
     scene.see("n2", "follower", 3, "n3")
@@ -98,7 +98,7 @@ def test_a_node_that_is_dead_from_the_start() -> None:
     assert scene.events == ["n1 doesn't respond: connection refused", "n3 is the leader, term 3"]
 
 
-def test_no_leader_is_told_once_and_only_when_all_were_asked() -> None:
+def test_no_leader_event_is_emitted_once_across_polls() -> None:
     scene = Scene()
     for _ in range(2):
         for node in NODES:
@@ -106,7 +106,7 @@ def test_no_leader_is_told_once_and_only_when_all_were_asked() -> None:
     assert scene.events == ["no leader responds"]
 
 
-def test_the_same_leader_again_after_a_gap_is_told(steady: Scene) -> None:
+def test_same_leader_is_announced_again_after_outage(steady: Scene) -> None:
     steady.lose("n1")
     steady.now_s += 2
     steady.see("n1", "leader", 3, "n1")
@@ -116,7 +116,7 @@ def test_the_same_leader_again_after_a_gap_is_told(steady: Scene) -> None:
     ]
 
 
-def test_events_are_bounded(steady: Scene) -> None:
+def test_event_list_is_capped_at_200(steady: Scene) -> None:
     for _ in range(500):
         steady.lose("n2")
         steady.see("n2", "follower", 3, "n1")
@@ -124,13 +124,15 @@ def test_events_are_bounded(steady: Scene) -> None:
 
 
 @pytest.mark.parametrize(("applied", "expected"), [(10, 0), (4, 6), (12, 0)])
-def test_lag(steady: Scene, applied: int, expected: int) -> None:
+def test_apply_lag_is_distance_behind_leader_and_never_negative(
+    steady: Scene, applied: int, expected: int
+) -> None:
     steady.see("n2", "follower", 3, "n1", last_applied=applied)
     views = steady.observer.nodes
     assert compute_apply_lag(views[1], find_leader(views)) == expected
 
 
-def test_the_plain_table(steady: Scene) -> None:
+def test_plain_table_has_rows_for_reachable_and_unreachable_nodes(steady: Scene) -> None:
     steady.lose("n3")
     links = {"n2": {"connected": True}, "n3": {"connected": False}}
     steady.see("n1", "leader", 3, "n1", links=links, consensus="paxos", archive={"reach_ms": 650_000_000})
@@ -148,7 +150,7 @@ def test_the_plain_table(steady: Scene) -> None:
     ]
 
 
-def test_the_live_view_fits_80_columns_and_shows_the_newest_events(steady: Scene) -> None:
+def test_live_view_fits_80_columns_and_shows_newest_events(steady: Scene) -> None:
     for _ in range(20):
         steady.lose("n2")
         steady.see("n2", "follower", 3, "n1")
@@ -171,7 +173,7 @@ def test_the_live_view_fits_80_columns_and_shows_the_newest_events(steady: Scene
         (("n2", "n3"), "Leader n1, term 3. 1 of 3 nodes up. No quorum. Start or reconnect n2, n3."),
     ],
 )
-def test_the_summary_says_how_many_more_may_be_lost(down: tuple[str, ...], expected: str) -> None:
+def test_quorum_summary_states_how_many_more_nodes_may_fail(down: tuple[str, ...], expected: str) -> None:
     links = {node: {"connected": node not in down} for node in ("n2", "n3")}
     view = ObservedNode("http://a", "n1", report("n1", "leader", 3, "n1", links=links), None, 0.0)
     assert render_quorum_summary([view]).plain == expected
@@ -186,13 +188,15 @@ def test_the_summary_says_how_many_more_may_be_lost(down: tuple[str, ...], expec
         ("n1 n2 n4", "n1 n2 n3", "n3", "4 of 5 nodes up. No more nodes may fail. Start or reconnect n3."),
     ],
 )
-def test_only_voters_count_for_the_quorum(voters: str, outgoing: str, down: str, expected: str) -> None:
+def test_only_voters_count_toward_quorum_in_summary(
+    voters: str, outgoing: str, down: str, expected: str
+) -> None:
     links = {node: {"connected": node not in down} for node in ("n2", "n3", "n4", "n5")}
     status = report("n1", "leader", 3, "n1", links=links, voters=voters.split(), outgoing=outgoing.split())
     assert render_quorum_summary([ObservedNode("http://a", "n1", status, None, 0.0)]).plain.endswith(expected)
 
 
-def test_strange_reports_are_shown_not_believed() -> None:
+def test_malformed_status_report_is_rendered_without_error() -> None:
     observer = ClusterObserver(["e"], 0.0)
     observer.record_status("e", {"term": "x", "links": 7, "role": None, "commit_index": None}, 1.0)
     assert format_plain_table(observer.nodes, 1.0).splitlines()[1].split()[:3] == ["e", "None", "-"]

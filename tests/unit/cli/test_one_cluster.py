@@ -1,4 +1,4 @@
-"""A command uses only one cluster, even if its endpoints belong to several."""
+"""Tests that the CLI's client stays with a single cluster, even if its endpoints belong to several."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ RESTORED = "2" * 16
 
 @pytest.fixture
 def nodes(command_loop: MemoryLoop) -> Iterator[tuple[RestNode, RestNode]]:
-    """Of the clusters ``old`` and ``other``."""
+    """Provide one node each of the clusters ``old`` and ``other``."""
     nodes = RestNode(command_loop, cluster_id="old"), RestNode(command_loop, cluster_id="other")
     yield nodes
     for node in nodes:
@@ -32,29 +32,29 @@ def of(*nodes: RestNode) -> Client:
 
 
 def restore(node: RestNode, *, bump: int) -> None:
-    """It starts again, in a cluster that a backup of its own was restored to."""
+    """Restart the node in a new cluster that was restored from the node's backup."""
     restored = KvMachine()
-    restoring = restored.create_restorer()
+    restorer = restored.create_restorer()
     for chunk in convert_for_new_cluster(
         node.service.machine.export(), node.service.machine.store.revision + bump
     ):
-        restoring.feed(chunk)
-    restoring.finish()
+        restorer.feed(chunk)
+    restorer.finish()
     node.restart(FakeService(restored, cluster_id=RESTORED, previous_cluster_ids=("old",)))
 
 
-def test_a_node_of_another_cluster_is_not_used(nodes: tuple[RestNode, RestNode]) -> None:
-    one, two = nodes
-    with of(one, two) as client:
+def test_client_does_not_fail_over_to_node_of_another_cluster(nodes: tuple[RestNode, RestNode]) -> None:
+    node, foreign_node = nodes
+    with of(node, foreign_node) as client:
         assert client.put("a", "v").created
-        one.service.propose_error = one.service.barrier_error = NoQuorum("gone")
+        node.service.propose_error = node.service.barrier_error = NoQuorum("gone")
         for call in (lambda: client.put("a", "v"), lambda: client.get("a")):
             with pytest.raises(NoQuorum, match="gone"):
                 call()
-    assert len(two.store) == 0
+    assert len(foreign_node.store) == 0
 
 
-def test_a_restored_cluster_is_followed(nodes: tuple[RestNode, RestNode]) -> None:
+def test_client_accepts_cluster_restored_from_original_cluster(nodes: tuple[RestNode, RestNode]) -> None:
     with of(nodes[0]) as client:
         client.put("a", "v")
         restore(nodes[0], bump=1000)
@@ -64,8 +64,10 @@ def test_a_restored_cluster_is_followed(nodes: tuple[RestNode, RestNode]) -> Non
 
 
 @pytest.mark.parametrize("bump", [0, 1000])
-def test_a_watch_ends_where_the_cluster_is_restored(nodes: tuple[RestNode, RestNode], bump: int) -> None:
-    """Also where its next revision would be one that the watch waits for."""
+def test_watch_raises_revision_compacted_after_cluster_restore(
+    nodes: tuple[RestNode, RestNode], bump: int
+) -> None:
+    """This holds even if the restored cluster continues at the revision that the watch expects next."""
     with of(nodes[0]) as client:
         client.put("a", "v")
         with client.watch(prefix="") as events:

@@ -1,4 +1,4 @@
-"""``raftkv partitions``."""
+"""Tests for ``raftkv partitions``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.cli.run_commands import run
 from tests.support.virtual_time import MemoryLoop, advance
 
 
-def test_workers_and_their_partitions(node: RestNode) -> None:
+def test_partitions_command_shows_owners_and_unowned_partitions(node: RestNode) -> None:
     result = run(node, "partitions", "jobs")
     assert (result.exit_code, result.output) == (
         1,
@@ -27,12 +27,12 @@ def test_workers_and_their_partitions(node: RestNode) -> None:
         assert run(node, "partitions", "jobs", "x").output == (
             f"PARTITION  WORKER  LEASE  FENCING TOKEN\n{number}          a\\tb    1      {token}\n"
         )
-        shown = json.loads(run(node, "partitions", "jobs", "--output", "json").output)
-        assert shown["workers"] == [{"lease": 1, "value": "a\tb"}]
+        listing = json.loads(run(node, "partitions", "jobs", "--output", "json").output)
+        assert listing["workers"] == [{"lease": 1, "value": "a\tb"}]
         owner = {"lease": 1, "fencing_token": token, "value": "a\tb"}
-        assert shown["partitions"][number] == {"partition": number, "owner": owner}
+        assert listing["partitions"][number] == {"partition": number, "owner": owner}
         entry = json.loads(run(node, "partitions", "jobs", "x", "--output", "json").output)
-        assert entry == shown["partitions"][number]
+        assert entry == listing["partitions"][number]
     assert run(node, "partitions", "jobs").output == (
         "WORKER  LEASE  COUNT  PARTITIONS\n-       -      4      0-3\n"
     )
@@ -40,13 +40,13 @@ def test_workers_and_their_partitions(node: RestNode) -> None:
     assert (result.exit_code, result.output) == (1, f"Error: partition {number} has no owner\n")
 
 
-def test_changes_are_followed(loop: MemoryLoop, node: RestNode) -> None:
+def test_watch_prints_gained_and_lost_partitions(loop: MemoryLoop, node: RestNode) -> None:
     async def work_for_a_while() -> int:
         async with (
             AsyncClient(node.url, learn=False) as client,
-            client.partitions("jobs", 1, value="one") as own,
+            client.partitions("jobs", 1, value="one") as partitions,
         ):
-            (token,) = (await anext(own.rounds())).values()
+            (token,) = (await anext(partitions.rounds())).values()
             await advance(1_000)
             return token
 
@@ -58,10 +58,10 @@ def test_changes_are_followed(loop: MemoryLoop, node: RestNode) -> None:
     assert json.loads(result.output) == {"workers": [], "partitions": [{"partition": 0, "owner": None}]}
 
 
-def test_invalid_arguments(node: RestNode) -> None:
+def test_invalid_name_or_key_combined_with_watch_is_usage_error(node: RestNode) -> None:
     assert run(node, "partitions", "a{b}").exit_code == 2
     assert run(node, "partitions", "jobs", "x", "--watch").exit_code == 2
 
 
-def test_ranges() -> None:
-    assert [format_ranges(each) for each in ([], [3], [0, 1, 2, 5, 7, 8])] == ["", "3", "0-2, 5, 7-8"]
+def test_format_ranges_collapses_consecutive_numbers() -> None:
+    assert [format_ranges(numbers) for numbers in ([], [3], [0, 1, 2, 5, 7, 8])] == ["", "3", "0-2, 5, 7-8"]

@@ -1,4 +1,4 @@
-"""The progress bar is shown only on a terminal, and only if there is much to do."""
+"""Tests for progress bars, which appear only on a terminal and only for large totals."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Terminal(io.StringIO):
         return True
 
 
-def test_nothing_is_shown_in_a_pipe_for_scripts_and_for_little(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_bar_is_hidden_for_pipe_json_output_or_small_total(monkeypatch: pytest.MonkeyPatch) -> None:
     for stderr, output, total in (
         (io.StringIO(), "table", 10_000),
         (Terminal(), "json", 10_000),
@@ -30,7 +30,7 @@ def test_nothing_is_shown_in_a_pipe_for_scripts_and_for_little(monkeypatch: pyte
         assert stderr.getvalue() == ""
 
 
-def test_each_step_of_a_backup_has_its_own_bar(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_backup_step_gets_separate_progress_bar(monkeypatch: pytest.MonkeyPatch) -> None:
     events: list[object] = []
 
     @contextmanager

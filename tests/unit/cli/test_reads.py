@@ -1,4 +1,4 @@
-"""``get`` and ``list``: exact bytes, all pages, and any endpoint that can answer."""
+"""Tests for ``raftkv get`` and ``list``: byte-exact output, pagination and failover between endpoints."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ NO_LEADER = NoQuorum("no leader")
 
 
 @pytest.mark.parametrize("value", [b"", b"text", b"line\n", bytes(range(256)), b"\r\n\0"], ids=len)
-def test_put_from_a_pipe_and_get_are_exact(node: RestNode, value: bytes) -> None:
+def test_get_returns_exact_bytes_that_put_read_from_stdin(node: RestNode, value: bytes) -> None:
     assert run(node, "put", "k", "-", stdin=value).exit_code == 0
     for options in ((), ("--consistency", "stale")):
         result = run(node, "get", "k", *options)
         assert (result.exit_code, result.stdout_bytes) == (0, value)
 
 
-def test_how_fresh_an_answer_must_be_is_passed_on(start_node: StartNode) -> None:
+def test_consistency_options_are_sent_as_query_parameters(start_node: StartNode) -> None:
     options = ("--consistency", "stale", "--max-staleness", "500ms", "--min-revision", "1")
     node = start_node()
     node.store.put(b"k", b"v", None)
@@ -38,8 +38,8 @@ def test_how_fresh_an_answer_must_be_is_passed_on(start_node: StartNode) -> None
             assert part in node.requests[-1]
         assert run_at(node.url, *command, "--consistency", "lease").exit_code == 0
         assert "consistency=lease" in node.requests[-1]
-    refused = run_at(node.url, "get", "k", "--max-staleness", "1s")
-    assert (refused.exit_code, "--consistency stale" in refused.output) == (2, True)
+    rejected = run_at(node.url, "get", "k", "--max-staleness", "1s")
+    assert (rejected.exit_code, "--consistency stale" in rejected.output) == (2, True)
 
 
 @pytest.mark.parametrize(
@@ -47,30 +47,30 @@ def test_how_fresh_an_answer_must_be_is_passed_on(start_node: StartNode) -> None
     [CUT, HALF, GARBAGE, HANG, NO_LEADER, page(502, b"?"), TimedOut("late", outcome=Outcome.UNKNOWN)],
     ids=str,
 )
-def test_reads_go_on_after_any_failure(start_node: StartNode, fault: Fault) -> None:
-    one = start_node(fault)
-    two = start_node()
-    two.store.put(b"k", b"v", None)
-    result = run_at(f"{DEAD_URL},{one.url},{two.url}", "get", "k", "--timeout", "4s")
+def test_get_fails_over_to_next_endpoint_after_node_fault(start_node: StartNode, fault: Fault) -> None:
+    faulty = start_node(fault)
+    healthy = start_node()
+    healthy.store.put(b"k", b"v", None)
+    result = run_at(f"{DEAD_URL},{faulty.url},{healthy.url}", "get", "k", "--timeout", "4s")
     assert (result.exit_code, result.stdout) == (0, "v")
 
 
-def test_a_missing_key_is_1_with_one_line_on_stderr(start_node: StartNode) -> None:
-    one = start_node()
-    two = start_node()
-    result = run_at(f"{one.url},{two.url}", "get", "no/such")
+def test_get_of_missing_key_exits_1_without_trying_another_node(start_node: StartNode) -> None:
+    first = start_node()
+    second = start_node()
+    result = run_at(f"{first.url},{second.url}", "get", "no/such")
     assert (result.exit_code, result.stdout) == (1, "")
     assert result.stderr == "Error: there is no key no/such\n"
-    assert two.requests == [], "it would not be there either"
+    assert second.requests == [], "it would not be there either"
 
 
-def test_no_quorum_is_4(start_node: StartNode) -> None:
+def test_get_and_list_exit_4_without_quorum(start_node: StartNode) -> None:
     node = start_node(NO_LEADER)
     assert run_at(node.url, "get", "k", "--timeout", "300ms").exit_code == 4
     assert run_at(node.url, "list", "--timeout", "300ms").exit_code == 4
 
 
-def test_json_is_the_envelope(node: RestNode) -> None:
+def test_get_json_output_contains_base64_value_and_metadata(node: RestNode) -> None:
     for value in (b"", b"\xff"):
         node.store.put(b"k", value, None)
     assert json.loads(run(node, "get", "k", "--output", "json").stdout) == {
@@ -79,7 +79,7 @@ def test_json_is_the_envelope(node: RestNode) -> None:
     }
 
 
-def test_delete(node: RestNode) -> None:
+def test_delete_prints_revision_and_exits_0_for_missing_key(node: RestNode) -> None:
     node.store.put(b"k", b"v", None)
     assert run(node, "delete", "k").stdout == "deleted k (revision 2)\n"
     again = run(node, "delete", "k")
@@ -94,13 +94,13 @@ def full(start_node: StartNode) -> FaultyNode:
     return node
 
 
-def test_list_follows_the_cursor_to_the_end(full: FaultyNode) -> None:
+def test_list_fetches_all_pages_of_prefix(full: FaultyNode) -> None:
     full.store.put(b"other", b"", None)
     assert run_at(full.url, "list", "k").stdout == "".join(f"k{n:03}\tv{n}\n" for n in range(250))
     assert len(full.requests) == 3
 
 
-def test_list_takes_no_more_than_the_limit(full: FaultyNode) -> None:
+def test_list_limit_caps_output_and_is_sent_in_single_request(full: FaultyNode) -> None:
     lines = run_at(full.url, "list", "--limit", "120", "--keys-only", "--reverse").stdout.split()
     assert lines == [f"k{n:03}" for n in range(249, 129, -1)]
     (request,) = full.requests
@@ -108,19 +108,19 @@ def test_list_takes_no_more_than_the_limit(full: FaultyNode) -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 2])
-def test_list_as_json_is_one_array(node: RestNode, count: int) -> None:
+def test_list_json_output_is_single_array(node: RestNode, count: int) -> None:
     keys = [f"k{number}" for number in range(count)]
     for key in keys:
         node.store.put(key.encode(), b"v", None)
     assert [item["key"] for item in json.loads(run(node, "list", "--output", "json").stdout)] == keys
 
 
-def test_plain_lines_cannot_be_broken_by_what_is_in_them(node: RestNode) -> None:
+def test_list_escapes_control_characters_in_keys_and_values(node: RestNode) -> None:
     node.store.put(b"a\nb", b"1\t2\x1b[31m\xff\\", None)
     assert run(node, "list").stdout == "a\\nb\t1\\t2\\x1b[31m\\xff\\\\\n"
 
 
-def test_a_table_on_a_terminal(full: FaultyNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_list_prints_truncated_table_on_terminal(full: FaultyNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kv_commands, "is_stdout_terminal", lambda: True)
     monkeypatch.setattr("raftkv.cli.output.is_stdout_terminal", lambda: True)
     monkeypatch.setattr(kv_commands, "MAX_TERMINAL_ITEMS", 3)
@@ -130,7 +130,7 @@ def test_a_table_on_a_terminal(full: FaultyNode, monkeypatch: pytest.MonkeyPatch
     assert "and more" in result.stderr
 
 
-def test_a_prefix_may_be_any_bytes(node: RestNode) -> None:
+def test_list_accepts_non_utf8_prefix(node: RestNode) -> None:
     for key in (b"\xff1", b"a"):
         node.store.put(key, b"", None)
     assert run(node, "list", "\udcff", "--keys-only").stdout == "\\xff1\n"
@@ -138,11 +138,11 @@ def test_a_prefix_may_be_any_bytes(node: RestNode) -> None:
 
 @given(st.binary(max_size=40))
 @examples(300)
-def test_printable_is_one_line_and_can_be_told_back(raw: bytes) -> None:
+def test_escape_bytes_output_is_printable_and_reversible_if_ascii(raw: bytes) -> None:
     line = escape_bytes(raw)
     assert line.isprintable()
-    back = line.encode().decode("unicode_escape").encode("latin-1") if line.isascii() else raw
-    assert back == raw
+    unescaped = line.encode().decode("unicode_escape").encode("latin-1") if line.isascii() else raw
+    assert unescaped == raw
 
 
 @pytest.mark.parametrize(
@@ -156,5 +156,5 @@ def test_printable_is_one_line_and_can_be_told_back(raw: bytes) -> None:
         (b"//", "/v1/kv///"),
     ],
 )
-def test_keys_in_the_path(key: bytes, path: str) -> None:
+def test_key_path_percent_encodes_special_bytes_but_not_slashes(key: bytes, path: str) -> None:
     assert build_key_path(key) == path

@@ -1,4 +1,4 @@
-"""``raftkv restore`` and ``raftkv snapshot verify``, with backup files."""
+"""Tests for ``raftkv restore``, ``snapshot verify`` and ``snapshot list`` with backup files."""
 
 from __future__ import annotations
 
@@ -27,24 +27,24 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
-def test_every_initial_member_starts_with_the_backup(file: Path, tmp_path: Path) -> None:
+def test_every_restored_member_has_backup_data_and_same_checksum(file: Path, tmp_path: Path) -> None:
     checksums = set()
     for node in ("n1", "n2", "n3"):
         result = restore(file, tmp_path / node, "--output", "json", node=node)
         assert result.exit_code == 0, result.output
         checksums.add(json.loads(result.output)["checksum"])
-        begin = started(tmp_path / node, node)
-        assert begin.last_applied == BACKED_UP
-        revision, items = seen(begin.machine)
+        startup = started(tmp_path / node, node)
+        assert startup.last_applied == BACKED_UP
+        revision, items = seen(startup.machine)
         assert items == seen(sample())[1]
         assert revision >= json.loads(result.output)["revision"] >= KEYS + 1_000_000_000
-        entry = begin.log.slice(Index(begin.last_applied.index + 1), 1 << 20)[0]
+        entry = startup.log.slice(Index(startup.last_applied.index + 1), 1 << 20)[0]
         cluster_ids = decode_membership(entry.data).cluster_ids
-        assert cluster_ids == (begin.identity.cluster_id, OWNER.cluster_id)
+        assert cluster_ids == (startup.identity.cluster_id, OWNER.cluster_id)
     assert len(checksums) == 1
 
 
-def test_it_says_what_it_made(file: Path, tmp_path: Path) -> None:
+def test_restore_prints_key_count_and_bumped_revision(file: Path, tmp_path: Path) -> None:
     result = restore(file, tmp_path / "n1", "--bump-revision", 7)
     assert result.exit_code == 0
     assert (
@@ -55,8 +55,8 @@ def test_it_says_what_it_made(file: Path, tmp_path: Path) -> None:
     assert started(tmp_path / "n1").machine.store.revision == 3_007
 
 
-def test_checksums_differ_with_the_file_and_the_options(file: Path, tmp_path: Path) -> None:
-    """Initial members compare them before they create the new cluster."""
+def test_restore_checksum_depends_on_backup_file_and_revision_bump(file: Path, tmp_path: Path) -> None:
+    """The initial members compare checksums before they bootstrap the new cluster."""
     other = tmp_path / "other.snap"
     other.write_bytes(content(sample(KEYS - 1)))
     variants: list[tuple[Path, list[Any]]] = [(file, []), (other, []), (file, ["--bump-revision", 1])]
@@ -67,7 +67,7 @@ def test_checksums_differ_with_the_file_and_the_options(file: Path, tmp_path: Pa
     assert len(checksums) == len(variants)
 
 
-def test_a_directory_in_use_is_refused(file: Path, tmp_path: Path) -> None:
+def test_non_empty_data_directory_is_rejected_and_left_unchanged(file: Path, tmp_path: Path) -> None:
     directory = tmp_path / "n1"
     assert restore(file, directory).exit_code == 0
     before = {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
@@ -86,7 +86,7 @@ def test_a_directory_in_use_is_refused(file: Path, tmp_path: Path) -> None:
         (-1, "a record doesn't match its checksum"),
     ],
 )
-def test_a_damaged_file_is_refused_with_the_place(
+def test_corrupt_backup_is_rejected_with_checksum_error(
     at: int, what: str, command: str, file: Path, tmp_path: Path
 ) -> None:
     data = bytearray(file.read_bytes())
@@ -96,7 +96,7 @@ def test_a_damaged_file_is_refused_with_the_place(
 
 
 @pytest.mark.parametrize("command", ["restore", "verify"])
-def test_a_truncated_file_is_refused_with_the_place(command: str, file: Path, tmp_path: Path) -> None:
+def test_truncated_backup_is_rejected_with_byte_offset(command: str, file: Path, tmp_path: Path) -> None:
     file.write_bytes(file.read_bytes()[:-28])
     refused(
         file,
@@ -107,7 +107,9 @@ def test_a_truncated_file_is_refused_with_the_place(command: str, file: Path, tm
 
 
 @pytest.mark.parametrize("command", ["restore", "verify"])
-def test_a_newer_version_is_refused(command: str, file: Path, tmp_path: Path) -> None:
+def test_backup_with_newer_format_or_snapshot_version_is_rejected(
+    command: str, file: Path, tmp_path: Path
+) -> None:
     data = bytearray(file.read_bytes())
     data[8] = 4
     data[508:512] = google_crc32c.value(bytes(data[:508])).to_bytes(4, "little")
@@ -127,7 +129,7 @@ def test_a_newer_version_is_refused(command: str, file: Path, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("command", ["restore", "verify"])
-def test_a_file_without_all_keys_is_refused(command: str, file: Path, tmp_path: Path) -> None:
+def test_backup_with_missing_keys_is_rejected(command: str, file: Path, tmp_path: Path) -> None:
     encoder = SnapshotEncoder(OWNER, BACKED_UP)
     head, *_ = sample().export()
     file.write_bytes(
@@ -136,23 +138,23 @@ def test_a_file_without_all_keys_is_refused(command: str, file: Path, tmp_path: 
     refused(file, "only 0 of 3000 changes", command, tmp_path)
 
 
-def refused(file: Path, what: str, command: str, tmp_path: Path) -> None:
+def refused(file: Path, message: str, command: str, tmp_path: Path) -> None:
     directory = tmp_path / "n1"
     result = restore(file, directory) if command == "restore" else run("snapshot", "verify", file)
     assert result.exit_code == 1
     assert str(file) in result.output
-    assert what in result.output
+    assert message in result.output
     assert not directory.exists(), "nothing was begun"
 
 
-def test_a_dry_run_writes_nothing(file: Path, tmp_path: Path) -> None:
+def test_dry_run_prints_key_count_without_creating_data_directory(file: Path, tmp_path: Path) -> None:
     result = restore(file, tmp_path / "n1", "--dry-run")
     assert result.exit_code == 0
     assert "would start with 3,000 keys" in result.output
     assert not (tmp_path / "n1").exists()
 
 
-def test_a_node_that_is_none_of_the_initial_members(file: Path, tmp_path: Path) -> None:
+def test_node_id_outside_initial_members_is_rejected(file: Path, tmp_path: Path) -> None:
     result = restore(file, tmp_path / "n4", node="n4")
     assert result.exit_code == 1
     assert "not --id n4" in result.output
@@ -160,14 +162,14 @@ def test_a_node_that_is_none_of_the_initial_members(file: Path, tmp_path: Path) 
 
 
 @pytest.mark.parametrize("bump", [1 << 63, (1 << 53) - 3_000])
-def test_a_revision_has_its_bound(file: Path, tmp_path: Path, bump: int) -> None:
+def test_revision_bump_beyond_maximum_is_rejected(file: Path, tmp_path: Path, bump: int) -> None:
     result = restore(file, tmp_path / "n1", "--bump-revision", bump)
     assert result.exit_code == 1
     assert "can't be raised" in result.output
     assert not (tmp_path / "n1").exists()
 
 
-def test_verify_says_what_a_file_holds(file: Path, tmp_path: Path) -> None:
+def test_verify_prints_key_count_revision_and_origin(file: Path, tmp_path: Path) -> None:
     result = run("snapshot", "verify", file)
     assert (result.exit_code, result.output.splitlines()[:2]) == (
         0,
@@ -177,22 +179,22 @@ def test_verify_says_what_a_file_holds(file: Path, tmp_path: Path) -> None:
         ],
     )
     restore(file, tmp_path / "n1")
-    (kept,) = (tmp_path / "n1").rglob("*.snap")
-    assert run("snapshot", "verify", kept).output.startswith("3,000 keys at revision 3000\n")
+    (restored_snapshot,) = (tmp_path / "n1").rglob("*.snap")
+    assert run("snapshot", "verify", restored_snapshot).output.startswith("3,000 keys at revision 3000\n")
 
 
-def test_a_file_has_no_other_moments(file: Path) -> None:
+def test_verify_rejects_point_in_time_option_for_snapshot_file(file: Path) -> None:
     result = run("snapshot", "verify", file, "--to", "1s")
     assert (result.exit_code, "--to needs a continuous backup" in result.output) == (2, True)
 
 
-def test_it_warns_of_revisions_beyond_32_bits(file: Path, tmp_path: Path) -> None:
+def test_restore_warns_if_revision_exceeds_32_bits(file: Path, tmp_path: Path) -> None:
     warning = restore(file, tmp_path / "n1").stderr
     assert ("etcd clients" in warning, "--bump-revision" in warning) == (True, True)
     assert not restore(file, tmp_path / "n2", "--bump-revision", 1_000_000_000).stderr
 
 
-def test_scheduled_backups_are_listed(tmp_path: Path) -> None:
+def test_scheduled_backups_are_listed_by_time_and_restore_suggests_newest(tmp_path: Path) -> None:
     for name in ("raftkv-20260302T000000Z.snap", "raftkv-20260301T120000Z.snap", "notes.log"):
         (tmp_path / name).touch()
     assert run("snapshot", "list", tmp_path).stdout.splitlines() == [

@@ -1,4 +1,4 @@
-"""The configuration that ``raftkv serve`` derives from its options."""
+"""Tests for how ``raftkv serve`` builds a ``Config`` from its options."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CLUSTER = ("--cluster", "n1=127.0.0.1:9001,n2=10.0.0.2:9002")
 
 @pytest.fixture
 def served(monkeypatch: pytest.MonkeyPatch) -> list[Config]:
-    """The configurations with which a node would have been started."""
+    """Record each ``Config`` instead of starting a node with it."""
     configs: list[Config] = []
     monkeypatch.setattr("raftkv.server.process.serve", configs.append)
     monkeypatch.setattr("raftkv.base.logs.configure_logging", lambda *_, **__: None)
@@ -32,13 +32,13 @@ def run(*arguments: str, **environment: str | None) -> None:
     assert result.exit_code == 0, result.output
 
 
-def test_each_field_of_config_is_an_option_with_a_help() -> None:
-    helps = {each.name: each.help for each in serve.params if isinstance(each, click.Option)}
+def test_every_config_field_has_option_with_help_text() -> None:
+    helps = {param.name: param.help for param in serve.params if isinstance(param, click.Option)}
     assert [field.name for field in fields(Config) if field.init and not helps[field.name]] == []
     assert helps["tls_key"] == "Private key of --tls-cert, in PEM format."
 
 
-def test_the_defaults_are_those_of_config(served: list[Config]) -> None:
+def test_option_defaults_match_config_defaults(served: list[Config]) -> None:
     run(*CLUSTER)
     addresses = {"listen": "127.0.0.1:8001", "peer_listen": "127.0.0.1:9002", "cluster": CLUSTER[1]}
     assert served == [node_config("n2", "unused", **addresses)]
@@ -60,14 +60,16 @@ def test_the_defaults_are_those_of_config(served: list[Config]) -> None:
         ("--allow-host a --allow-host b", "allow_host", ("a", "b")),
     ],
 )
-def test_the_type_and_the_name_of_a_field_say_how_it_is_parsed(
+def test_option_is_parsed_into_type_and_unit_of_config_field(
     served: list[Config], option: str, field: str, value: object
 ) -> None:
     run(*CLUSTER, *option.split())
     assert [getattr(config, field) for config in served] == [value]
 
 
-def test_a_duration_follows_the_usual_precedence(served: list[Config], tmp_path: Path) -> None:
+def test_duration_flag_overrides_environment_which_overrides_file(
+    served: list[Config], tmp_path: Path
+) -> None:
     file = tmp_path / "raftkv.toml"
     file.write_text('heartbeat = "10ms"\nquota-bytes = "1GiB"\nmemory_bytes = 2097152\n')
     arguments = (*CLUSTER, "--config", str(file))
@@ -79,7 +81,9 @@ def test_a_duration_follows_the_usual_precedence(served: list[Config], tmp_path:
     assert (served[0].quota_bytes, served[0].memory_bytes) == (1 << 30, 2 << 20)
 
 
-def test_a_removed_name_is_rejected(served: list[Config], tmp_path: Path) -> None:
+def test_removed_option_is_rejected_in_environment_flag_and_file(
+    served: list[Config], tmp_path: Path
+) -> None:
     line = ["serve", "--data-dir", "unused"]
     file = tmp_path / "raftkv.toml"
     result = CliRunner().invoke(main, line, env={"RAFTKV_ARCHIVE_MS": "30d", "RAFTKV_LEASE_MS": "0"})
@@ -92,7 +96,7 @@ def test_a_removed_name_is_rejected(served: list[Config], tmp_path: Path) -> Non
     assert not served
 
 
-def test_an_error_names_the_option_and_not_the_field() -> None:
+def test_config_error_names_option_instead_of_field() -> None:
     result = CliRunner().invoke(main, ["serve", "--data-dir", "unused", "--drain-timeout", "0"])
     assert (result.exit_code, "--drain-timeout must be positive" in result.stderr) == (78, True)
 
@@ -105,7 +109,7 @@ def test_an_error_names_the_option_and_not_the_field() -> None:
         ("--drain-timeout soon", "a number with one unit, such as 500ms, 30s, 90m, 2h or 7d"),
     ],
 )
-def test_an_error_has_the_names_and_units_of_the_options(option: str, ending: str) -> None:
+def test_validation_errors_use_command_line_names_and_units(option: str, ending: str) -> None:
     result = CliRunner().invoke(main, ["serve", "--data-dir", "unused", *option.split()])
     assert result.stderr.endswith(f"{ending}\n")
 
@@ -120,7 +124,7 @@ def test_an_error_has_the_names_and_units_of_the_options(option: str, ending: st
     ],
     ids=["from --cluster", "option", "environment", "joining"],
 )
-def test_the_peer_port(
+def test_peer_listen_defaults_to_port_from_cluster_option_unless_set(
     served: list[Config], arguments: tuple[str, ...], variable: str | None, expected: str
 ) -> None:
     run(*arguments, RAFTKV_PEER_LISTEN=variable)

@@ -1,4 +1,4 @@
-"""``raftkv service`` in virtual time."""
+"""Tests for ``raftkv service``, in virtual time."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ LISTED = "ID  ADDRESS  LEASE  META\n"
 REGISTER = ("service", "register", "web", "h:80")
 
 
-def test_an_instance_is_listed_until_it_is_removed(node: RestNode) -> None:
+def test_registered_instance_is_listed_until_removed(node: RestNode) -> None:
     result = run(node, "service", "register", "web", "h:80", "--id", "i1", "--meta", '{"zone": "a"}')
     assert (result.exit_code, result.output) == (0, "i1 is registered with lease 1\n")
     assert run(node, "service", "list", "web").output == (
         'ID  ADDRESS  LEASE  META\ni1  h:80     1      {"zone": "a"}\n'
     )
-    (found,) = json.loads(run(node, "service", "list", "web", "--output", "json").output)["instances"]
-    assert (found["id"], found["address"], found["meta"]) == ("i1", "h:80", {"zone": "a"})
+    (instance,) = json.loads(run(node, "service", "list", "web", "--output", "json").output)["instances"]
+    assert (instance["id"], instance["address"], instance["meta"]) == ("i1", "h:80", {"zone": "a"})
     assert run(node, "service", "list").output == "SERVICE\nweb\n"
     result = run(node, "service", "remove", "web", "i1")
     assert (result.exit_code, result.stdout) == (0, "removed instance i1 of web (revision 2)\n")
@@ -41,7 +41,9 @@ def test_an_instance_is_listed_until_it_is_removed(node: RestNode) -> None:
     assert run(node, "service", "list", "web").output == LISTED
 
 
-def test_a_table_on_a_terminal(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_list_on_terminal_prints_table_without_interpreting_markup(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(output, "is_stdout_terminal", lambda: True)
     assert run(node, "service", "list", "web").output == "no instances of web\n"
     assert run(node, "service", "register", "web", "[red]h:80", "--id", "i1").exit_code == 0
@@ -49,7 +51,7 @@ def test_a_table_on_a_terminal(node: RestNode, monkeypatch: pytest.MonkeyPatch) 
     assert (head.split(), row.split()) == (["ID", "ADDRESS", "LEASE", "META"], ["i1", "[red]h:80", "1"])
 
 
-def test_an_instance_goes_with_a_lease_that_is_there(node: RestNode) -> None:
+def test_instance_registered_with_existing_lease_is_removed_on_revoke(node: RestNode) -> None:
     assert run(node, "lease", "grant", "1h", "--id", "7").exit_code == 0
     result = run(node, "service", "register", "web", "h:80", "--lease", "7", "--output", "json")
     assert json.loads(result.output)["lease"] == 7
@@ -59,7 +61,7 @@ def test_an_instance_goes_with_a_lease_that_is_there(node: RestNode) -> None:
 
 
 @pytest.mark.parametrize("relists", [False, True])
-def test_a_lost_lease_stops_the_command_or_is_replaced(
+def test_lost_lease_stops_command_unless_relist_is_set(
     node: RestNode, children: FakeChildren, relists: bool
 ) -> None:
     async def program() -> int:
@@ -90,7 +92,7 @@ def test_removed_instance_registers_again_while_command_runs(node: RestNode, chi
     assert leases_in(node, WEB) == []
 
 
-def test_how_it_ends_without_a_cluster(node: RestNode) -> None:
+def test_register_exits_4_without_quorum_and_3_on_unknown_outcome(node: RestNode) -> None:
     node.service.propose_error = NoQuorum("no leader")
     assert run(node, *REGISTER, "--timeout", "2s", "--", "true").exit_code == 4
     assert run(node, *REGISTER, "--timeout", "2s").exit_code == 4
@@ -100,12 +102,12 @@ def test_how_it_ends_without_a_cluster(node: RestNode) -> None:
     assert run(node, "service", "list", "--timeout", "1s").exit_code == 4
 
 
-def test_usage(node: RestNode) -> None:
+def test_invalid_meta_or_lease_combined_with_command_is_usage_error(node: RestNode) -> None:
     assert run(node, *REGISTER, "--meta", "{").exit_code == 2
     assert run(node, *REGISTER, "--lease", "7", "--", "true").exit_code == 2
 
 
-def test_changes_are_followed(loop: MemoryLoop, node: RestNode) -> None:
+def test_watch_prints_added_changed_and_removed_instances(loop: MemoryLoop, node: RestNode) -> None:
     async def change() -> None:
         async with AsyncClient(node.url, learn=False) as client:
             await advance(1_000)
@@ -126,25 +128,25 @@ def test_changes_are_followed(loop: MemoryLoop, node: RestNode) -> None:
         "removed\ti2\th:82\t2\t[2]",
     ]
     event = json.loads(run(node, "service", "watch", "web", "--limit", "1", "--output", "json").output)
-    assert [each["address"] for each in event["instances"]] == ["h:81"]
+    assert [instance["address"] for instance in event["instances"]] == ["h:81"]
 
 
 # -- health checks -------------------------------------------------------------------------------------------
 
 
-def test_a_check_is_repeated_and_says_when_its_result_changes(
+def test_health_check_runs_periodically_and_prints_only_state_changes(
     command_loop: MemoryLoop, capsys: pytest.CaptureFixture[str]
 ) -> None:
     errors = [None, None, OSError("refused"), ValueError("again"), None, SystemExit()]
     probes = []
 
     def probe(timeout_s: float) -> None:
-        probes.append((round(time.monotonic() - began_s), timeout_s))
+        probes.append((round(time.monotonic() - started_s), timeout_s))
         command_loop.skip(1)
         if error := errors.pop(0):
             raise error
 
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     assert BackgroundHealthChecker(probe, 5).is_healthy
     assert probes == [(at_s, 5) for at_s in range(0, 30, 5)]
     assert capsys.readouterr().err.splitlines() == [
@@ -156,13 +158,13 @@ def test_a_check_is_repeated_and_says_when_its_result_changes(
 
 @pytest.fixture
 def check(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    """The result of any health check."""
+    """Replace the health checker with a stub whose result the test controls."""
     check = SimpleNamespace(is_healthy=False)
     monkeypatch.setattr("raftkv.cli.coordination.service.BackgroundHealthChecker", lambda *_: check)
     return check
 
 
-def test_an_instance_is_listed_while_it_is_healthy(
+def test_instance_is_registered_only_while_health_check_passes(
     node: RestNode, children: FakeChildren, check: SimpleNamespace
 ) -> None:
     async def program() -> None:
@@ -176,7 +178,7 @@ def test_an_instance_is_listed_while_it_is_healthy(
     assert run(node, *REGISTER, "--check-command", "true", "--", "work").exit_code == 0
 
 
-def test_a_registration_that_is_refused_is_an_error_also_with_a_check(
+def test_rejected_registration_with_health_check_exits_nonzero(
     node: RestNode, check: SimpleNamespace
 ) -> None:
     check.is_healthy = True

@@ -1,4 +1,4 @@
-"""Options from the command line, the environment and a TOML file, in this order of precedence."""
+"""Tests for reading options from the command line, the environment and a TOML file, in that precedence."""
 
 from __future__ import annotations
 
@@ -22,32 +22,32 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "raftkv.toml"
 
 
-def test_version() -> None:
+def test_version_option_prints_package_version() -> None:
     assert run("--version").output == f"raftkv {__version__}\n"
 
 
-def test_help_names_every_command_and_the_exit_codes() -> None:
+def test_help_lists_main_commands_and_unknown_outcome_exit_code() -> None:
     output = run("--help").output
     for word in ("serve", "local", "put", "get", "delete", "list", "status", "health", "3  outcome unknown"):
         assert word in output
 
 
-def test_the_command_line_wins_over_the_environment_and_that_over_the_file(
-    start_node: StartNode, file: Path
-) -> None:
-    one = start_node()
-    two = start_node()
-    three = start_node()
-    file.write_text(f'endpoints = "{three.url}"\n')
+def test_command_line_overrides_environment_which_overrides_file(start_node: StartNode, file: Path) -> None:
+    flag_node = start_node()
+    env_node = start_node()
+    file_node = start_node()
+    file.write_text(f'endpoints = "{file_node.url}"\n')
     config = ("--config", str(file))
-    assert run(*config, "health", "--endpoints", one.url, RAFTKV_ENDPOINTS=two.url).exit_code == 0
-    assert run(*config, "health", RAFTKV_ENDPOINTS=two.url).exit_code == 0
+    assert run(*config, "health", "--endpoints", flag_node.url, RAFTKV_ENDPOINTS=env_node.url).exit_code == 0
+    assert run(*config, "health", RAFTKV_ENDPOINTS=env_node.url).exit_code == 0
     assert run(*config, "health").exit_code == 0
-    assert [len(node.requests) for node in (one, two, three)] == [1, 1, 1]
+    assert [len(node.requests) for node in (flag_node, env_node, file_node)] == [1, 1, 1]
 
 
 @pytest.mark.parametrize("where", ["group", "command", "environment"])
-def test_config_can_stand_in_three_places(start_node: StartNode, file: Path, where: str) -> None:
+def test_config_path_is_accepted_before_or_after_command_or_in_environment(
+    start_node: StartNode, file: Path, where: str
+) -> None:
     node = start_node()
     file.write_text(f'endpoints = ["{DEAD_URL}", "{node.url}"]\n[put]\nif-absent = true\n')
     put = ("put", "k", "v")
@@ -59,7 +59,7 @@ def test_config_can_stand_in_three_places(start_node: StartNode, file: Path, whe
     assert "if_absent=true" in node.requests[-1]
 
 
-def test_the_config_of_a_nested_command(
+def test_nested_table_configures_subcommand(
     start_node: StartNode, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = start_node()
@@ -70,17 +70,17 @@ def test_the_config_of_a_nested_command(
     assert "force=true" in node.requests[0]
 
 
-def test_a_command_table_wins_over_the_top_and_its_config_over_the_groups(
+def test_command_table_overrides_top_level_and_config_flag_overrides_environment(
     start_node: StartNode, file: Path, tmp_path: Path
 ) -> None:
     other = tmp_path / "other.toml"
-    one = start_node()
-    two = start_node()
-    file.write_text(f'endpoints = "{DEAD_URL}"\n[health]\nendpoints = "{one.url}"\n')
-    other.write_text(f'endpoints = "{two.url}"\n')
+    first = start_node()
+    second = start_node()
+    file.write_text(f'endpoints = "{DEAD_URL}"\n[health]\nendpoints = "{first.url}"\n')
+    other.write_text(f'endpoints = "{second.url}"\n')
     assert run("--config", str(file), "health").exit_code == 0
     assert run("health", "--config", str(other), RAFTKV_CONFIG=str(file)).exit_code == 0
-    assert [len(node.requests) for node in (one, two)] == [1, 1]
+    assert [len(node.requests) for node in (first, second)] == [1, 1]
 
 
 @pytest.mark.parametrize(
@@ -94,14 +94,14 @@ def test_a_command_table_wins_over_the_top_and_its_config_over_the_groups(
         ("endpoints = 'a:b'", "'a:b' is not an endpoint"),
     ],
 )
-def test_a_bad_file_is_a_usage_error(file: Path, text: str, complaint: str) -> None:
+def test_invalid_config_file_is_usage_error_with_reason(file: Path, text: str, complaint: str) -> None:
     file.write_text(text)
     result = run("--config", str(file), "list")
     assert result.exit_code == 2
     assert complaint.lower() in result.output.lower()
 
 
-def test_a_missing_file_is_a_usage_error(file: Path) -> None:
+def test_missing_config_file_is_usage_error(file: Path) -> None:
     assert run("--config", str(file), "list").exit_code == 2
 
 
@@ -122,5 +122,5 @@ def test_a_missing_file_is_a_usage_error(file: Path) -> None:
         ("nonsense",),
     ],
 )
-def test_bad_usage_is_2(arguments: tuple[str, ...]) -> None:
+def test_invalid_command_line_arguments_exit_2(arguments: tuple[str, ...]) -> None:
     assert run(*arguments).exit_code == 2

@@ -1,4 +1,4 @@
-"""What the sources of ``raftkv sync`` become, and which ones are refused."""
+"""Tests for reading the files and directories that ``raftkv sync`` accepts, and for exporting YAML."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from raftkv.cli.output import CliError
 from raftkv.settings import RaftkvSettingsSource
 
 
-def create(folder: Path, files: dict[str, bytes]) -> Path:
+def create(directory: Path, files: dict[str, bytes]) -> Path:
     for name, data in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_bytes(data)
-    return folder
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_bytes(data)
+    return directory
 
 
-def read(folder: Path, name: str, text: str) -> dict[bytes, bytes]:
-    source = read_sync_source(create(folder, {name: text.encode()}) / name)
-    return {key: each.value for key, each in source.items()}
+def read(directory: Path, name: str, text: str) -> dict[bytes, bytes]:
+    source = read_sync_source(create(directory, {name: text.encode()}) / name)
+    return {key: setting.value for key, setting in source.items()}
 
 
 class Database(BaseModel):
@@ -63,19 +63,19 @@ FILES = {
 
 
 @pytest.mark.parametrize("name", [*SOURCES, "folder"])
-def test_each_kind_of_source_suits_the_settings(tmp_path: Path, name: str) -> None:
+def test_yaml_toml_json_and_directory_sources_load_same_settings(tmp_path: Path, name: str) -> None:
     source = (
         create(tmp_path, {name: SOURCES[name].encode()}) / name
         if name in SOURCES
         else create(tmp_path, FILES)
     )
     keys = {
-        f"c/{key.decode()}": Item("", value, 1, 1, 1, content_type=kind)
-        for key, (value, kind) in read_sync_source(source).items()
+        f"c/{key.decode()}": Item("", value, 1, 1, 1, content_type=content_type)
+        for key, (value, content_type) in read_sync_source(source).items()
     }
     keys["c/"] = keys["c/db/"] = Item("", b"a message", 1, 1, 1)
-    given: dict[str, Any] = RaftkvSettingsSource(Settings, keys, "c/")()
-    assert Settings(**given).model_dump() == {
+    values: dict[str, Any] = RaftkvSettingsSource(Settings, keys, "c/")()
+    assert Settings(**values).model_dump() == {
         "db": {"host": "a", "port": 1},
         "debug": True,
         "python": "3.10",
@@ -85,15 +85,15 @@ def test_each_kind_of_source_suits_the_settings(tmp_path: Path, name: str) -> No
     }
 
 
-def test_yaml_values_mean_what_they_look_like(tmp_path: Path) -> None:
-    kept = ["no", "on", "12:30", "01234", "1.10", "1e3", "2026-01-02 03:04:05", "2026-13-45", "=", "é"]
-    changed = {"0x10": "16", "1_000": "1000", ".inf": "inf", "True": "true", "''": "", "|\n  x\n": "x\n"}
-    changed["[1.5, null, 2026-01-02, {404: é}]"] = '[1.5,null,"2026-01-02",{"404":"é"}]'
-    for written, stored in ({each: each for each in kept} | changed).items():
+def test_yaml_values_are_stored_verbatim_or_in_canonical_form(tmp_path: Path) -> None:
+    verbatim = ["no", "on", "12:30", "01234", "1.10", "1e3", "2026-01-02 03:04:05", "2026-13-45", "=", "é"]
+    normalized = {"0x10": "16", "1_000": "1000", ".inf": "inf", "True": "true", "''": "", "|\n  x\n": "x\n"}
+    normalized["[1.5, null, 2026-01-02, {404: é}]"] = '[1.5,null,"2026-01-02",{"404":"é"}]'
+    for written, stored in ({text: text for text in verbatim} | normalized).items():
         assert read(tmp_path, "s.yml", f"a: {written}") == {b"a": stored.encode()}
 
 
-def test_yaml_names_and_anchors(tmp_path: Path) -> None:
+def test_yaml_anchors_are_merged_and_dot_prefixed_names_are_skipped(tmp_path: Path) -> None:
     text = ".a: &a {x: 1, y: 1}\n.b: &b {<<: *a, y: 2}\n404: {<<: *b, .z: 3}\nc/d: 4\nc/.e: 5"
     assert read(tmp_path, "s.yaml", text) == {b"404/x": b"1", b"404/y": b"2", b"c/d": b"4"}
 
@@ -128,25 +128,27 @@ def test_yaml_names_and_anchors(tmp_path: Path) -> None:
         ("s.ini", "a = 1", "a source is a directory"),
     ],
 )
-def test_an_unclear_file_is_refused(tmp_path: Path, name: str, text: str, reason: str) -> None:
+def test_empty_invalid_or_ambiguous_file_is_rejected_with_reason(
+    tmp_path: Path, name: str, text: str, reason: str
+) -> None:
     with pytest.raises(CliError, match=reason):
         read(tmp_path, name, text)
 
 
-def test_only_a_single_line_of_text_loses_its_newline(tmp_path: Path) -> None:
+def test_multiline_binary_and_space_padded_files_are_read_verbatim(tmp_path: Path) -> None:
     exact = {"a.pem": b"x\ny\n", "b": b"\xff\n", "c": b"\0\n", "d": b"", "e": b" x ", "f": b"x\n\n"}
     assert read_sync_source(create(tmp_path, exact)) == {
         name.encode(): StoredSetting(data) for name, data in exact.items()
     }
 
 
-def test_dots_are_skipped_and_links_within_the_folder_are_followed(tmp_path: Path) -> None:
-    folder = create(tmp_path / ".source", {".git/config": b"x", "a/.b": b"x", "..data/c": b"1"})
+def test_dotfiles_are_skipped_and_symlinks_within_directory_are_followed(tmp_path: Path) -> None:
+    directory = create(tmp_path / ".source", {".git/config": b"x", "a/.b": b"x", "..data/c": b"1"})
     with pytest.raises(CliError, match="has no keys"):
-        read_sync_source(folder)
-    (folder / "c").symlink_to("..data/c")
-    (folder / ".out").symlink_to(tmp_path)
-    (tmp_path / "link").symlink_to(folder)
+        read_sync_source(directory)
+    (directory / "c").symlink_to("..data/c")
+    (directory / ".out").symlink_to(tmp_path)
+    (tmp_path / "link").symlink_to(directory)
     assert read_sync_source(tmp_path / "link") == {b"c": StoredSetting(b"1")}
 
 
@@ -160,7 +162,9 @@ def test_dots_are_skipped_and_links_within_the_folder_are_followed(tmp_path: Pat
         (".pipe", "neither a file nor a directory"),
     ],
 )
-def test_an_unclear_folder_is_refused(tmp_path: Path, target: str, reason: str) -> None:
+def test_escaping_dangling_cyclic_or_fifo_symlink_is_rejected(
+    tmp_path: Path, target: str, reason: str
+) -> None:
     create(tmp_path, {"source/a": b"1", "source-2/secret": b"x"})
     os.mkfifo(tmp_path / "source/.pipe")
     (tmp_path / "source/link").symlink_to(target)
@@ -168,34 +172,37 @@ def test_an_unclear_folder_is_refused(tmp_path: Path, target: str, reason: str) 
         read_sync_source(tmp_path / "source")
 
 
-def test_an_unknown_version_of_yaml_is_an_ordinary_error(tmp_path: Path) -> None:
+def test_unknown_yaml_version_raises_cli_error(tmp_path: Path) -> None:
     with pytest.raises(CliError, match="Nothing was changed"):
         read(tmp_path, "s.yaml", "%YAML 1.3\n---\na: 1")
 
 
 @pytest.mark.parametrize("password", ["*hunter2", "!hunter2", "!hunter2!x", "!hunter2's"])
-def test_an_unquoted_password_stays_out_of_the_error(tmp_path: Path, password: str) -> None:
+def test_yaml_error_does_not_leak_unquoted_password(tmp_path: Path, password: str) -> None:
     with pytest.raises(CliError, match=r"line 1: .* in quotes") as raised:
         read(tmp_path, "s.yaml", f"password: {password}")
     assert "hunter2" not in raised.value.message.removeprefix(str(tmp_path))
 
 
-def test_a_reused_anchor_causes_no_warning_that_quotes_the_file(
+def test_redefined_yaml_anchor_uses_latest_value_without_warning(
     tmp_path: Path, recwarn: pytest.WarningsRecorder
 ) -> None:
+    """The parser's warning would quote the file's contents."""
     assert read(tmp_path, "s.yaml", "a: &x one\nb: &x two\nc: *x")[b"c"] == b"two"
     assert not recwarn.list
 
 
-def test_yaml_that_was_written_is_read_exactly(tmp_path: Path) -> None:
+def test_exported_yaml_reads_back_with_identical_keys_and_values(tmp_path: Path) -> None:
     texts = ["null", "~", "true", "0x10", "1_0", "<<", "=", "a: b", "# c", " a  b ", "a\n", "\r\n", "'", '"']
     texts += ["2026-01-02", "[1]", "{}", "*a", "- a", "---", "é😀", "\ufeff", "\u2028", "\\", "long " * 300]
     texts += [f"a{chr(code)}" for code in range(0xA1) if chr(code) != "/"]
-    values = {each.encode(): each.encode() for each in texts}
+    values = {text.encode(): text.encode() for text in texts}
     values |= {b"empty": b"", b"bytes": bytes(range(256)), b"bytes/below": b"\xff", b"again": b"\xff"}
     assert (
         read(
-            tmp_path, "s.yaml", settings_to_yaml({name: StoredSetting(each) for name, each in values.items()})
+            tmp_path,
+            "s.yaml",
+            settings_to_yaml({name: StoredSetting(value) for name, value in values.items()}),
         )
         == values
     )
@@ -203,8 +210,8 @@ def test_yaml_that_was_written_is_read_exactly(tmp_path: Path) -> None:
     # An edit in the dashboard keeps the type, whatever the new value is.
     edits = [*texts, "", " 1", "1\n", "[1, 2]", '{"a":1}', '"a"', "Infinity", "[NaN]"]
     edited = {
-        b"%d" % number: StoredSetting(each.encode(), LITERAL_CONTENT_TYPE)
-        for number, each in enumerate(edits)
+        b"%d" % number: StoredSetting(text.encode(), LITERAL_CONTENT_TYPE)
+        for number, text in enumerate(edits)
     }
     assert (
         read_sync_source(create(tmp_path, {"s.yaml": settings_to_yaml(edited).encode()}) / "s.yaml") == edited
@@ -212,6 +219,6 @@ def test_yaml_that_was_written_is_read_exactly(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", [b".a", b"a/.b", b"a//b", b"/a", b"a/", b"\xff"])
-def test_a_name_that_could_not_be_read_is_not_written(name: bytes) -> None:
+def test_yaml_export_rejects_name_that_sync_cannot_read(name: bytes) -> None:
     with pytest.raises(CliError, match="can't read the name"):
         settings_to_yaml({b"fine": StoredSetting(b"1"), name: StoredSetting(b"1")})

@@ -1,4 +1,4 @@
-"""``raftkv status``: the table, JSON and ``--discover``."""
+"""Tests for ``raftkv status``: the table, warnings, exit codes, JSON output and ``--discover``."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ Reporting = Callable[..., str]
 
 @pytest.fixture
 def reporting(start_node: StartNode, monkeypatch: pytest.MonkeyPatch) -> Reporting:
-    """Starts a node for each status, or for each error instead of a status. Returns their endpoints."""
+    """Provide a function that starts a node per given status or error, and returns the endpoints."""
 
     def start(status: dict[str, Any] | Exception) -> str:
         node = start_node()
@@ -48,7 +48,9 @@ def reporting(start_node: StartNode, monkeypatch: pytest.MonkeyPatch) -> Reporti
     return lambda *statuses: ",".join(map(start, statuses))
 
 
-def test_a_line_a_node_dead_ones_too(reporting: Reporting, start_node: StartNode) -> None:
+def test_table_has_row_per_node_including_unreachable_nodes(
+    reporting: Reporting, start_node: StartNode
+) -> None:
     endpoints = f"{reporting(FOLLOWER, LEADER)},{start_node(CUT).url},{start_node(HANG).url},{DEAD_URL}"
     result = run_at(endpoints, "status")
     assert result.exit_code == 0
@@ -58,7 +60,7 @@ def test_a_line_a_node_dead_ones_too(reporting: Reporting, start_node: StartNode
 
 
 @pytest.mark.parametrize(("link", "name"), [({"url": DEAD_URL}, "n3"), ({}, DEAD_URL)], ids=["url", "none"])
-def test_a_pipe_says_which_node_is_dead_and_that_no_more_may_fail(
+def test_piped_output_names_unreachable_node_and_warns_no_more_may_fail(
     reporting: Reporting, link: dict[str, str], name: str
 ) -> None:
     links = {"n2": {"connected": True}, "n3": {"connected": False, **link}}
@@ -67,17 +69,17 @@ def test_a_pipe_says_which_node_is_dead_and_that_no_more_may_fail(
     assert result.stderr.endswith("2 of 3 nodes up. No more nodes may fail. Start or reconnect n3.\n")
 
 
-def test_a_dead_leader_that_is_still_followed_is_no_leader(reporting: Reporting) -> None:
+def test_status_exits_4_if_neither_client_nor_follower_reaches_leader(reporting: Reporting) -> None:
     follower = FOLLOWER | {"links": {"n1": {"connected": False, "url": DEAD_URL}}}
     assert run_at(f"{DEAD_URL},{reporting(follower)}", "status").exit_code == 4
 
 
-def test_a_leader_that_only_this_client_cannot_reach_is_still_the_leader(reporting: Reporting) -> None:
+def test_status_exits_0_if_only_client_cannot_reach_leader(reporting: Reporting) -> None:
     follower = FOLLOWER | {"links": {"n1": {"connected": True, "url": DEAD_URL}}}
     assert run_at(f"{DEAD_URL},{reporting(follower)}", "status").exit_code == 0
 
 
-def test_a_node_that_waits_for_initial_members_or_is_rejected_says_so(reporting: Reporting) -> None:
+def test_bootstrapping_and_rejected_nodes_are_reported_with_reason(reporting: Reporting) -> None:
     rejected = report("n4", "follower", 3, None) | {"rejected_by": {"n1": "older copy"}}
     result = run_at(reporting(LEADER, WAITS | {"node": "n2"}, rejected), "status")
     assert result.stderr.splitlines() == [
@@ -88,36 +90,38 @@ def test_a_node_that_waits_for_initial_members_or_is_rejected_says_so(reporting:
 
 
 @pytest.mark.parametrize(("used", "is_shown"), [(900, False), (950, True)])
-def test_a_store_that_is_nearly_full(reporting: Reporting, used: int, is_shown: bool) -> None:
+def test_quota_warning_is_shown_at_95_but_not_90_percent(
+    reporting: Reporting, used: int, is_shown: bool
+) -> None:
     quota = {"store_bytes": used, "quota_bytes": 1000, "quota_member": "n2"}
     warning = "The store uses 95% of its quota of 1,000 bytes: delete keys, or give n2 more memory\n"
     assert run_at(reporting(LEADER | quota), "status").stderr == warning * is_shown
 
 
 @pytest.mark.parametrize(("found", "files"), [(0, []), (1, []), (1, ["wal.log"])])
-def test_damage_is_shown_until_the_files_are_replaced(
+def test_corruption_warning_is_shown_only_while_corrupt_files_remain(
     reporting: Reporting, found: int, files: list[str]
 ) -> None:
-    said = run_at(reporting(LEADER | {"damage": {"found": found, "files": files}}), "status").stderr
-    assert ("n1 has found damaged files" in said) == bool(files)
+    stderr = run_at(reporting(LEADER | {"damage": {"found": found, "files": files}}), "status").stderr
+    assert ("n1 has found damaged files" in stderr) == bool(files)
 
 
-def test_a_condition_of_the_cluster_is_shown_once_whichever_nodes_are_asked(reporting: Reporting) -> None:
+def test_cluster_warning_is_shown_once_preferring_text_from_leader(reporting: Reporting) -> None:
     leader = LEADER | {"warnings": {"new": "Now"}}
     follower = FOLLOWER | {"warnings": {"new": "Earlier"}}
     assert run_at(reporting(leader, follower), "status").stderr == "Now\n"
     assert run_at(reporting(follower), "status").stderr == "Earlier\n"
 
 
-def test_initial_members_that_wait_are_not_taken_for_a_lost_majority(reporting: Reporting) -> None:
-    waits = WAITS | {"node": "n1"}
-    result = run_at(f"{reporting(waits)},{DEAD_URL}", "status")
+def test_bootstrapping_cluster_is_not_reported_as_lost_majority(reporting: Reporting) -> None:
+    bootstrapping = WAITS | {"node": "n1"}
+    result = run_at(f"{reporting(bootstrapping)},{DEAD_URL}", "status")
     assert (result.exit_code, "no leader: the cluster isn't created yet" in result.stderr) == (4, True)
-    result = run_at(reporting(waits, FOLLOWER | {"leader": None}), "status")
+    result = run_at(reporting(bootstrapping, FOLLOWER | {"leader": None}), "status")
     assert "a majority of the nodes is unreachable" in result.stderr
 
 
-def test_json_has_what_the_nodes_said(reporting: Reporting) -> None:
+def test_json_output_contains_status_or_error_per_endpoint(reporting: Reporting) -> None:
     leader = reporting(LEADER)
     assert json.loads(run_at(f"{leader},{DEAD_URL}", "status", "--output", "json").stdout) == [
         {"endpoint": leader, "reachable": True, **LEADER, "warnings": {}},
@@ -125,27 +129,27 @@ def test_json_has_what_the_nodes_said(reporting: Reporting) -> None:
     ]
 
 
-def test_exit_codes(reporting: Reporting) -> None:
+def test_status_exits_0_with_known_leader_and_4_without(reporting: Reporting) -> None:
     assert run_at(reporting(FOLLOWER), "status").exit_code == 0, "it follows n1"
     assert run_at(reporting(FOLLOWER | {"leader": None}), "status").exit_code == 4
     assert run_at(DEAD_URL, "status").exit_code == 4
 
 
-def test_a_rejected_request_is_explained(reporting: Reporting) -> None:
+def test_rejected_status_request_shows_error_from_node(reporting: Reporting) -> None:
     assert NO_TLS in run_at(reporting(BadRequest(NO_TLS)), "status").stdout
 
 
-def test_a_narrow_terminal_shows_the_whole_reason(
+def test_unreachable_reason_is_not_truncated_at_80_columns(
     reporting: Reporting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftkv.cli.admin.status.is_stdout_terminal", lambda: True)
     monkeypatch.setenv("COLUMNS", "80")
     rejecting = reporting(BadRequest(NO_TLS))
-    shown = run_at(f"{reporting(LEADER)},{rejecting}", "status").stdout
-    assert f"{rejecting} is unreachable: {NO_TLS}" in " ".join(shown.split())
+    stdout = run_at(f"{reporting(LEADER)},{rejecting}", "status").stdout
+    assert f"{rejecting} is unreachable: {NO_TLS}" in " ".join(stdout.split())
 
 
-def test_missing_credentials_are_not_taken_for_a_stopped_cluster(command_loop: MemoryLoop) -> None:
+def test_missing_credentials_exit_1_with_token_file_hint(command_loop: MemoryLoop) -> None:
     with closing(RestNode(command_loop, root_token=ROOT_TOKEN)) as node:
         result = run(node, "status")
     assert (result.exit_code, result.output.count("\n")) == (1, 1)
@@ -153,15 +157,15 @@ def test_missing_credentials_are_not_taken_for_a_stopped_cluster(command_loop: M
 
 
 def with_peers(node: FaultyNode, own_url: str, *peer_urls: str | None) -> None:
-    own = {"url": own_url, "peer_address": "n2:9001", "cluster_id": "", "leader_url": None}
-    node.service.status_report = FOLLOWER | own
+    identity = {"url": own_url, "peer_address": "n2:9001", "cluster_id": "", "leader_url": None}
+    node.service.status_report = FOLLOWER | identity
     node.service.peer_views = [
         PeerView(NodeId(f"p{number}"), "h:1", True, url, None, None) for number, url in enumerate(peer_urls)
     ]
 
 
-def test_discover_asks_the_advertised_urls_too(reporting: Reporting, start_node: StartNode) -> None:
-    """The node isn't asked again at its own advertised URL."""
+def test_discover_also_queries_advertised_peer_urls(reporting: Reporting, start_node: StartNode) -> None:
+    """The first node isn't queried again at its own advertised URL."""
     follower = start_node()
     with_peers(follower, "http://n2.example:8001", reporting(LEADER), None)
     nodes = json.loads(run_at(follower.url, "status", "--discover", "--output", "json").stdout)
@@ -169,7 +173,8 @@ def test_discover_asks_the_advertised_urls_too(reporting: Reporting, start_node:
     assert len(json.loads(run_at(follower.url, "status", "--output", "json").stdout)) == 1
 
 
-def test_discover_sends_no_credentials_without_tls(start_node: StartNode) -> None:
+def test_discovery_skips_http_urls_when_https_endpoint_is_configured(start_node: StartNode) -> None:
+    """Otherwise, credentials would be sent without TLS."""
     node = start_node()
     with_peers(node, "http://a:1", "https://b:1")
     with Client([node.url, "https://c:1"], learn=False) as client:

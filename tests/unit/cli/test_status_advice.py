@@ -1,4 +1,4 @@
-"""The nodes that an error tells the user to check."""
+"""Tests for the ``raftkv status`` hint in CLI error messages."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftkv.cli.output import CliError, translate_client_errors
 from raftkv.errors import NoQuorum, Overloaded
 
 
-def test_if_another_group_does_not_answer_its_nodes_are_named() -> None:
+def test_status_hint_names_endpoints_of_unavailable_group() -> None:
     error = NoQuorum("group g2 doesn't answer")
     error.extra["group_urls"] = ["http://g2-a:8001", "http://g2-b:8001"]
     with pytest.raises(CliError) as raised, translate_client_errors(["http://g1:8001"]):
@@ -16,7 +16,7 @@ def test_if_another_group_does_not_answer_its_nodes_are_named() -> None:
     assert raised.value.message.endswith("raftkv status --endpoints http://g2-a:8001,http://g2-b:8001")
 
 
-def test_an_overloaded_node_suggests_no_missing_nodes() -> None:
+def test_overloaded_error_has_no_status_hint() -> None:
     detail = "writes arrive faster than this node (n3) can take snapshots"
     with pytest.raises(CliError) as raised, translate_client_errors(["http://n3:8001"]):
         raise Overloaded(detail)

@@ -1,4 +1,4 @@
-"""Hints for mistyped commands, and the table for users of other tools."""
+"""Tests for hints about mistyped commands, and for the documented equivalents of other tools' commands."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def error_of(line: str) -> str:
 
 
 def check_usage(line: str) -> None:
-    """Raises ``click.UsageError`` unless raftkv accepts ``line``. It runs nothing."""
+    """Parse ``line`` without running the command; raise ``click.UsageError`` if it is invalid."""
     command: click.Command | None = main
     words = shlex.split(line)
     while isinstance(command, click.Group) and not words[0].startswith("-"):
@@ -35,7 +35,7 @@ def check_usage(line: str) -> None:
         command.make_context("raftkv", words).close()
 
 
-def test_the_table_for_other_tools_has_valid_commands() -> None:
+def test_documented_equivalents_of_other_tools_commands_are_valid() -> None:
     table = REFERENCE.read_text().partition("## Commands of other tools")[2].partition("---|\n")[2]
     lines = re.findall(r"`([^`]+)` \|$", table, re.MULTILINE)
     assert lines
@@ -55,13 +55,13 @@ def test_the_table_for_other_tools_has_valid_commands() -> None:
         ("status now --timeout=1", "(now)"),
     ],
 )
-def test_a_usage_error_ends_with_a_hint(typed: str, hint: str) -> None:
+def test_usage_error_ends_with_hint(typed: str, hint: str) -> None:
     main.commands.clear()  # as in a new process
     assert error_of(typed).endswith(f"{hint}\n")
 
 
 @pytest.mark.parametrize("line", ["list", "du", "delete", "delete --prefix", "export --prefix"])
-def test_a_star_is_no_wildcard(node: RestNode, line: str) -> None:
+def test_trailing_asterisk_is_not_expanded_and_suggests_prefix_option(node: RestNode, line: str) -> None:
     run(node, "put", "config/a", "1")
     assert "use --prefix config/\n" in run(node, *line.split(), "config/*").stderr
     assert run(node, "get", "config/a").stdout == "1"
@@ -69,5 +69,5 @@ def test_a_star_is_no_wildcard(node: RestNode, line: str) -> None:
 
 
 @pytest.mark.parametrize("key", ["config/", "config/*"])
-def test_getting_a_folder_leads_to_the_list(node: RestNode, key: str) -> None:
+def test_get_of_directory_like_key_suggests_list_command(node: RestNode, key: str) -> None:
     assert run(node, "get", key).stderr.endswith("run raftkv list config/\n")

@@ -1,4 +1,4 @@
-"""``raftkv sync``, its form of ``export``, and its messages in ``history`` and ``diff``."""
+"""Tests for ``raftkv sync``, ``export --format yaml``, and sync messages in ``history`` and ``diff``."""
 
 from __future__ import annotations
 
@@ -53,11 +53,11 @@ def sync(
 
 def items(shell: Shell, prefix: str = P) -> dict[str, Item]:
     with shell.client() as client:
-        return {each.key.removeprefix(prefix): each for each in client.scan(prefix)}
+        return {item.key.removeprefix(prefix): item for item in client.scan(prefix)}
 
 
 def values(shell: Shell, prefix: str = P) -> dict[str, str]:
-    return {name: each.text for name, each in items(shell, prefix).items()}
+    return {name: item.text for name, item in items(shell, prefix).items()}
 
 
 def numbered(count: int, value: str = "1") -> dict[str, str]:
@@ -65,18 +65,18 @@ def numbered(count: int, value: str = "1") -> dict[str, str]:
 
 
 def before_writing(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object], skipped: int = 0) -> None:
-    """Run ``action`` once, just before a transaction that writes is sent, and after ``skipped`` others."""
+    """Run ``action`` once, just before sending the write transaction that follows ``skipped`` others."""
     commit = Client.commit
     sent = []
 
-    def late(client: Client, txn: Txn) -> Any:
+    def commit_after_action(client: Client, txn: Txn) -> Any:
         if txn.when:
             sent.append(txn)
             if len(sent) == skipped + 1:
                 action()
         return commit(client, txn)
 
-    monkeypatch.setattr(Client, "commit", late)
+    monkeypatch.setattr(Client, "commit", commit_after_action)
 
 
 def on_question(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -> None:
@@ -91,7 +91,7 @@ def log_in(shell: Shell, user: str, permission: str) -> None:
 
 
 @both
-def test_only_differences_are_written_at_one_revision(shell: Shell) -> None:
+def test_sync_writes_only_differences_at_single_revision(shell: Shell) -> None:
     sync(shell, OLD)
     before = items(shell)
     assert "only --prune deletes" in sync(shell, NEW, "--yes --message why").stderr
@@ -103,7 +103,7 @@ def test_only_differences_are_written_at_one_revision(shell: Shell) -> None:
     assert items(shell) == after
 
 
-def test_a_dry_run_and_a_check_only_show_the_differences(shell: Shell) -> None:
+def test_dry_run_and_check_print_differences_without_writing(shell: Shell) -> None:
     sync(shell, OLD)
     for options, code in (("--dry-run", 0), ("--check", 1)):
         assert sync(shell, NEW, f"--prune --yes {options}", code).stdout.splitlines() == [
@@ -119,14 +119,14 @@ def test_a_dry_run_and_a_check_only_show_the_differences(shell: Shell) -> None:
             "1 key to create, 1 to change, 1 to delete",
         ]
     assert "+2" not in sync(shell, NEW, "--dry-run --keys-only").stdout
-    shown = json.loads(sync(shell, {"same": "1", "a": ""}, "--check --output json", 1).stdout)
-    assert shown == {"changes": [{"key": "{k}/a", "action": "create"}], "applied": False, "undo": None}
+    report = json.loads(sync(shell, {"same": "1", "a": ""}, "--check --output json", 1).stdout)
+    assert report == {"changes": [{"key": "{k}/a", "action": "create"}], "applied": False, "undo": None}
     sync(shell, {"same": "1"}, "--check")
     sync(shell, {"same": "1"}, "--check --prune", 1)
     assert values(shell) == OLD
 
 
-def test_nothing_is_written_without_consent(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sync_writes_nothing_without_confirmation(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "add --yes" in sync(shell, NEW, "", 2).stderr
     shell.run(f"sync {P} s.json", "y\n", code=2)
     monkeypatch.setattr("raftkv.cli.confirmation._is_stdin_terminal", lambda: True)
@@ -136,7 +136,9 @@ def test_nothing_is_written_without_consent(shell: Shell, monkeypatch: pytest.Mo
     assert values(shell) == NEW
 
 
-def test_a_typo_changes_nothing(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bad_source_bad_prefix_or_prune_environment_variable_changes_nothing(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
     sync(shell, OLD)
     before = items(shell, "")
     sync(shell, {}, "--prune --yes", 1)
@@ -149,7 +151,7 @@ def test_a_typo_changes_nothing(shell: Shell, monkeypatch: pytest.MonkeyPatch) -
     assert items(shell, "") == before
 
 
-def test_pruning_spares_leases_messages_dots_and_neighbors(shell: Shell) -> None:
+def test_prune_keeps_leased_message_dot_and_out_of_prefix_keys(shell: Shell) -> None:
     sync(shell, OLD, "--yes --message outer")
     sync(shell, {"a": "1"}, "--yes --message inner", prefix=f"{P}sub/")
     shell.store.set(f"{P}leased", "1", ttl="1h")
@@ -160,19 +162,19 @@ def test_pruning_spares_leases_messages_dots_and_neighbors(shell: Shell) -> None
     assert {"{k}", "{k}0"} < values(shell, "").keys()
 
 
-def test_a_message_replaces_no_data(shell: Shell) -> None:
+def test_sync_message_does_not_overwrite_non_empty_value(shell: Shell) -> None:
     shell.store.set(P, "mine")
     assert "would replace the value" in sync(shell, NEW, "--yes --message why", 1).stderr
     assert values(shell) == {"": "mine"}
 
-    # Other stores mark a folder with an empty key.
+    # Other stores mark a directory with an empty value.
     shell.store.set(P, "")
     sync(shell, NEW, "--yes --message why")
     assert values(shell) == NEW | {"": "why"}
 
 
 @pytest.mark.parametrize("name", ["same", "changed", ""])
-def test_a_key_is_not_taken_from_its_lease(shell: Shell, name: str) -> None:
+def test_sync_fails_if_target_key_has_lease(shell: Shell, name: str) -> None:
     shell.store.set(P + name, "1", ttl="1h")
     assert "has a lease" in sync(shell, NEW, "--yes --message why", 1).stderr
     assert values(shell) == {name: "1"}
@@ -180,7 +182,7 @@ def test_a_key_is_not_taken_from_its_lease(shell: Shell, name: str) -> None:
 
 @both
 @pytest.mark.parametrize("name", ["same", "changed", "surplus", "created", "zzz", ""])
-def test_a_write_in_the_last_instant_stops_it(
+def test_concurrent_write_under_prefix_aborts_sync(
     shell: Shell, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     sync(shell, OLD)
@@ -190,28 +192,33 @@ def test_a_write_in_the_last_instant_stops_it(
 
 
 @pytest.mark.parametrize("name", OLD)
-def test_a_deletion_in_the_last_instant_stops_it(
+def test_concurrent_delete_under_prefix_aborts_sync(
     shell: Shell, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     sync(shell, OLD)
     before_writing(monkeypatch, lambda: shell.store.set(P + name, None))
     sync(shell, NEW, "--prune --yes", 1)
-    assert values(shell) == {each: "1" for each in OLD if each != name}
+    assert values(shell) == {key: "1" for key in OLD if key != name}
 
 
-def test_writes_elsewhere_do_not_stop_it(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_write_outside_prefix_does_not_abort_sync(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
     on_question(monkeypatch, lambda: shell.store.set("other", "1"))
     before_writing(monkeypatch, lambda: [shell.store.set(key, "1") for key in ("{k}", "{k}.", "{k}0")])
     sync(shell, NEW, "")
     assert values(shell) == NEW
 
 
-def test_a_large_prefix_takes_a_small_change_at_once(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_change_to_large_prefix_applies_unless_key_is_deleted_concurrently(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with shell.client() as client:
         client.batch([Put(P + name, value) for name, value in numbered(600).items()])
     wanted = numbered(600) | {"598": "2", "new": "2"}
 
-    # The transaction has no room for a condition on the first of these keys, and needs one for the second.
+    # Key 599 is unchanged, and its condition doesn't fit in the transaction. Key 598 changes, so it must have
+    # a condition.
     on_question(monkeypatch, lambda: shell.store.set(f"{P}599", None))
     sync(shell, wanted, "", 1)
     before_writing(monkeypatch, lambda: shell.store.set(f"{P}598", None))
@@ -220,16 +227,16 @@ def test_a_large_prefix_takes_a_small_change_at_once(shell: Shell, monkeypatch: 
     assert values(shell) == wanted
 
 
-def test_the_largest_transaction_is_used(shell: Shell) -> None:
-    most = LIMITS.max_txn_operations - 1
-    assert "One transaction is impossible" in sync(shell, numbered(most + 1), "--dry-run").stderr
-    assert "--non-atomic" in sync(shell, numbered(most + 1), code=1).stderr
+def test_sync_is_atomic_up_to_operation_limit_and_rejected_above(shell: Shell) -> None:
+    max_keys = LIMITS.max_txn_operations - 1
+    assert "One transaction is impossible" in sync(shell, numbered(max_keys + 1), "--dry-run").stderr
+    assert "--non-atomic" in sync(shell, numbered(max_keys + 1), code=1).stderr
     assert values(shell) == {}
-    sync(shell, numbered(most))
-    assert len({each.mod_revision for each in items(shell).values()}) == 1
+    sync(shell, numbered(max_keys))
+    assert len({item.mod_revision for item in items(shell).values()}) == 1
 
 
-def test_too_many_bytes_are_only_written_on_request(shell: Shell) -> None:
+def test_sync_above_transaction_size_limit_requires_non_atomic_flag(shell: Shell) -> None:
     wanted = numbered(50, "\x01" * 4000)
     assert "--non-atomic" in sync(shell, wanted, "--yes --keys-only", 1).stderr
     too_large = sync(shell, wanted | {"z": "x" * 5000}, "--yes --keys-only --non-atomic", 1)
@@ -242,7 +249,7 @@ def test_too_many_bytes_are_only_written_on_request(shell: Shell) -> None:
 
 
 @sharded
-def test_several_shards_are_only_written_on_request(shell: Shell) -> None:
+def test_cross_shard_sync_requires_non_atomic_flag_and_can_be_undone(shell: Shell) -> None:
     old = OLD | {"{k}": "1"}
     new = NEW | {"{k}": "2"}
     assert "different shards" in sync(shell, old, code=1, prefix="c/").stderr
@@ -261,7 +268,9 @@ def test_several_shards_are_only_written_on_request(shell: Shell) -> None:
 
 
 @sharded
-def test_writing_key_by_key_stops_at_a_changed_key(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_atomic_sync_stops_at_concurrently_changed_key(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
     before_writing(monkeypatch, lambda: shell.store.set("c/001", "other"), skipped=1)
     stopped = sync(shell, numbered(3), "--yes --non-atomic --message why", 1, "c/")
     assert "Stopped after 1 of 4" in stopped.stderr
@@ -272,7 +281,7 @@ def test_writing_key_by_key_stops_at_a_changed_key(shell: Shell, monkeypatch: py
 
 
 @both
-def test_the_printed_command_undoes_the_sync_and_nothing_else(shell: Shell) -> None:
+def test_printed_undo_command_reverts_sync_but_keeps_later_writes(shell: Shell) -> None:
     shell.run(f"{suggested(sync(shell, NEW))} --yes")
     assert values(shell) == {}
     first = sync(shell, OLD, "--yes --message one")
@@ -284,20 +293,20 @@ def test_the_printed_command_undoes_the_sync_and_nothing_else(shell: Shell) -> N
     assert "skipped {k}/same" in shell.run(f"{suggested(first)} --yes", code=1).stdout
 
 
-def test_no_undo_is_promised_without_a_history(node: RestNode, tmp_path: Path) -> None:
+def test_sync_prints_notice_when_cluster_keeps_no_history(node: RestNode, tmp_path: Path) -> None:
     (tmp_path / "a").write_text("1")
     assert "keeps no history" in run(node, "sync", "c/", str(tmp_path), "--yes").stdout
 
 
 @sharded
-def test_a_prefix_in_one_shard_needs_no_other_group(shell: Shell) -> None:
+def test_single_shard_sync_succeeds_while_other_group_is_down(shell: Shell) -> None:
     shell.store.nodes[0].service.barrier_error = NoQuorum("the group is down")
     assert suggested(sync(shell, NEW)).startswith("rollback")
     assert values(shell) == NEW
 
 
 @pytest.mark.parametrize("fault", [CUT, CUT_LATE])
-def test_a_lost_response_is_an_unknown_outcome(
+def test_lost_response_exits_3_and_rerun_succeeds(
     start_node: StartNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     (tmp_path / "a").write_text("1")
@@ -310,13 +319,13 @@ def test_a_lost_response_is_an_unknown_outcome(
     assert (again.exit_code, "No differences" in again.stdout) == (0, fault == CUT_LATE)
 
 
-def test_a_message_is_no_environment_variable(shell: Shell) -> None:
+def test_sync_message_is_excluded_from_environment_variables(shell: Shell) -> None:
     sync(shell, {"host": "a"}, "--yes --message why", prefix="c/db/")
     assert environment._keys_to_env_vars(items(shell, ""), "c/") == {"DB_HOST": b"a"}
 
 
 @both
-def test_permissions_for_the_prefix_are_enough(shell: Shell) -> None:
+def test_sync_needs_read_and_write_permission_only_on_prefix(shell: Shell) -> None:
     prefix = f"{P}app/"
     root = shell.token
     log_in(shell, "reader", f"read:{prefix}*")
@@ -341,7 +350,7 @@ def test_permissions_for_the_prefix_are_enough(shell: Shell) -> None:
 
 
 @both
-def test_history_and_diff_say_who_changed_what_and_why(shell: Shell) -> None:
+def test_history_and_diff_show_user_and_sync_message_per_change(shell: Shell) -> None:
     sync(shell, OLD, "--yes --message one")
     first = items(shell)[""].mod_revision
     sync(shell, NEW, "--yes --prune --message one")
@@ -354,34 +363,34 @@ def test_history_and_diff_say_who_changed_what_and_why(shell: Shell) -> None:
         *(["root", "created", P + name, "1", "one"] for name in sorted(OLD)),
     ]
     for limit in (2, 3, 4, 5, 100):
-        assert [each[3:] for each in shell.lines(f"history --prefix {P} --limit {limit}")[1:]] == expected[
+        assert [row[3:] for row in shell.lines(f"history --prefix {P} --limit {limit}")[1:]] == expected[
             :limit
         ]
     assert "larger --limit" in shell.run(f"history --prefix {P} --limit 6").stderr
-    assert [each[-1] for each in shell.lines(f"history {P}changed")] == ["MESSAGE", "-", "one", "one"]
-    listed = json.loads(shell.run(f"history --prefix {P}cr --output json").stdout)["versions"]
-    assert [(each["key"], each["user"], each["message"]) for each in listed] == [
+    assert [row[-1] for row in shell.lines(f"history {P}changed")] == ["MESSAGE", "-", "one", "one"]
+    versions = json.loads(shell.run(f"history --prefix {P}cr --output json").stdout)["versions"]
+    assert [(version["key"], version["user"], version["message"]) for version in versions] == [
         ("{k}/created", "root", "one")
     ]
     shell.run("history --prefix nothing/", code=1)
-    assert [each[3:] for each in shell.lines("history --prefix ''")[1:]] == expected
+    assert [row[3:] for row in shell.lines("history --prefix ''")[1:]] == expected
 
-    def causes(options: str) -> list[str]:
+    def diff_headers(options: str) -> list[str]:
         lines = shell.run(f"diff --prefix {P} --from {first} {options}").stdout.splitlines()
         return [
-            re.sub("  # revision .* by ", "", each) for each in lines if not each.startswith(("  +", "  -"))
+            re.sub("  # revision .* by ", "", line) for line in lines if not line.startswith(("  +", "  -"))
         ]
 
     rest = ["root: one", "created {k}/created", "root: one", "deleted {k}/surplus", "root: one"]
-    assert causes("") == ["changed {k}/changed", "root", *rest]
+    assert diff_headers("") == ["changed {k}/changed", "root", *rest]
     shell.store.set(f"{P}surplus", "again")
     shell.store.set(f"{P}surplus", None)
-    assert causes(f"--to {first + 1}") == ["changed {k}/changed", *rest]
-    (shown,) = json.loads(shell.run(f"diff {P}created --from {first} --output json").stdout)
-    assert [each["message"] for each in shown["versions"]] == ["one"]
+    assert diff_headers(f"--to {first + 1}") == ["changed {k}/changed", *rest]
+    (change,) = json.loads(shell.run(f"diff {P}created --from {first} --output json").stdout)
+    assert [version["message"] for version in change["versions"]] == ["one"]
 
 
-def test_an_export_is_a_source(shell: Shell) -> None:
+def test_yaml_export_omits_leased_keys_and_syncs_back_without_differences(shell: Shell) -> None:
     sync(shell, OLD, "--yes --message why")
     with shell.client() as client:
         client.put(f"{P}same/binary", b"\xff\0\n", content_type="image/png")
@@ -391,7 +400,7 @@ def test_an_export_is_a_source(shell: Shell) -> None:
     Path("s.yaml").write_bytes(exported.stdout_bytes)
     shell.run(f"sync {P} s.yaml --prune --check")
     shell.run("sync copy/ s.yaml --yes")
-    copied = {name: each.value for name, each in items(shell, "copy/").items()}
+    copied = {name: item.value for name, item in items(shell, "copy/").items()}
     assert copied == dict.fromkeys(OLD, b"1") | {"same/binary": b"\xff\0\n"}
     sync(shell, {"same": "1", "same/binary": "other"})
     assert items(shell)["same/binary"].content_type == "image/png"
@@ -402,7 +411,7 @@ def test_an_export_is_a_source(shell: Shell) -> None:
 
 
 @both
-def test_a_type_is_compared_exported_and_undone(shell: Shell) -> None:
+def test_literal_content_type_is_diffed_exported_and_restored_by_undo(shell: Shell) -> None:
     sync(shell, {"a": "false"})
     assert "content type: none -> text/x-sync-literal" in sync(shell, {"a": False}, "--check", 1).stdout
     sync(shell, {"a": False, "b": None})
@@ -416,7 +425,9 @@ def test_a_type_is_compared_exported_and_undone(shell: Shell) -> None:
 
 @pytest.mark.parametrize("other", [{"db": None}, {"db": {}}, {"db": {"Port": 1}}, {"DB": {"host": "a"}}])
 @pytest.mark.parametrize("step", [1, -1])
-def test_remaining_keys_must_not_make_the_settings_unreadable(shell: Shell, other: Any, step: int) -> None:
+def test_sync_requires_prune_if_leftover_keys_conflict_with_new_structure(
+    shell: Shell, other: Any, step: int
+) -> None:
     old, new = [{"db": {"port": 1}}, other][::step]
     sync(shell, old)
     before = items(shell)

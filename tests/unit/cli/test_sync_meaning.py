@@ -1,4 +1,4 @@
-"""A settings file means the same to a model after ``raftkv sync``, and after an export."""
+"""Tests that a settings file loads into the same model values after ``raftkv sync`` and after an export."""
 
 import json
 import tomllib
@@ -42,59 +42,63 @@ class Local:
 
 def synced(file: Any, old: Keys, *, prunes: bool = False, suffix: str = "yaml") -> Keys:
     """Return the keys after a sync of ``file``, which is text or a document."""
-    with TemporaryDirectory() as folder:
-        path = Path(folder, f"s.{suffix}")
+    with TemporaryDirectory() as directory:
+        path = Path(directory, f"s.{suffix}")
         if isinstance(file, str):
             path.write_text(file, encoding="utf-8")
         else:
             yaml = YAML(typ="safe", pure=True)
             yaml.default_flow_style = False
             yaml.dump(file, path)
-        wanted = {b"c/" + name: each for name, each in read_sync_source(path).items()}
+        wanted = {b"c/" + name: setting for name, setting in read_sync_source(path).items()}
     keys = dict(old)
-    for each in _plan_writes(b"c/", wanted, old, prune=prunes):
-        if each.new_value is None:
-            del keys[each.key]
+    for write in _plan_writes(b"c/", wanted, old, prune=prunes):
+        if write.new_value is None:
+            del keys[write.key]
         else:
-            keys[each.key] = Item(each.key.decode(), each.new_value, 1, 1, 1, content_type=each.content_type)
+            keys[write.key] = Item(
+                write.key.decode(), write.new_value, 1, 1, 1, content_type=write.content_type
+            )
     return keys
 
 
 def exported(keys: Keys) -> str:
     return settings_to_yaml(
-        {key[2:]: StoredSetting(each.value, each.content_type) for key, each in keys.items()}
+        {key[2:]: StoredSetting(item.value, item.content_type) for key, item in keys.items()}
     )
 
 
 def load(model: Any, keys: Keys) -> Any:
-    return model(**RaftkvSettingsSource(model, {each.key: each for each in keys.values()}, "c/")())
+    return model(**RaftkvSettingsSource(model, {item.key: item for item in keys.values()}, "c/")())
 
 
 def exactly(model: BaseModel) -> str:
-    """Return text that tells 1 from 1.0 and from True."""
-    return json.dumps(model.model_dump(), sort_keys=True, default=lambda each: f"{type(each)} {each}")
+    """Serialize the model so that 1, 1.0 and True compare as different."""
+    return json.dumps(model.model_dump(), sort_keys=True, default=lambda value: f"{type(value)} {value}")
 
 
 def merged(old: Any, new: Any) -> Any:
-    """Return the document that a sync without pruning leaves. Raises ``TypeError`` if there is none."""
-    is_folder = [isinstance(each, dict) and bool(each) for each in (old, new)]
-    if all(is_folder):
-        return old | {name: merged(old.get(name, each), each) for name, each in new.items()}
-    if any(is_folder):
+    """Return the expected document after a sync without pruning; raise ``TypeError`` on a conflict."""
+    has_children = [isinstance(value, dict) and bool(value) for value in (old, new)]
+    if all(has_children):
+        return old | {name: merged(old.get(name, value), value) for name, value in new.items()}
+    if any(has_children):
         raise TypeError
     return new
 
 
 def annotation(data: st.DataObject, value: Any) -> Any:
     """Draw a type that accepts the value."""
-    own: Any = type(value)
+    exact: Any = type(value)
     if isinstance(value, dict):
-        own = model_for(data, value)
-    return data.draw(st.sampled_from([Any, own, own | str | None, Remote | own, bytes | list[Any] | own]))
+        exact = model_for(data, value)
+    return data.draw(
+        st.sampled_from([Any, exact, exact | str | None, Remote | exact, bytes | list[Any] | exact])
+    )
 
 
 def model_for(data: st.DataObject, document: dict[str, Any]) -> Any:
-    fields: Any = {name: (annotation(data, each), ...) for name, each in document.items()}
+    fields: Any = {name: (annotation(data, value), ...) for name, value in document.items()}
     return create_model("Drawn", **fields)
 
 
@@ -112,7 +116,9 @@ FILES = st.dictionaries(
 
 
 @given(FILES, FILES, st.booleans(), st.data())
-def test_a_file_means_the_same_after_any_other(old: Any, new: Any, prunes: bool, data: st.DataObject) -> None:
+def test_sync_over_existing_keys_preserves_values_and_types_or_is_rejected(
+    old: Any, new: Any, prunes: bool, data: st.DataObject
+) -> None:
     before = synced(old, {})
     try:
         expected = new if prunes else merged(old, new)
@@ -156,7 +162,7 @@ def test_a_file_means_the_same_after_any_other(old: Any, new: Any, prunes: bool,
         (Any, "!literal edited", "edited"),
     ],
 )
-def test_a_field_gets_the_form_that_it_accepts(kind: Any, written: str, expected: Any) -> None:
+def test_synced_value_is_converted_to_declared_field_type(kind: Any, written: str, expected: Any) -> None:
     assert load(create_model("One", a=(kind, ...)), synced(f"a: {written}", {})).a == expected
 
 
@@ -167,7 +173,7 @@ def test_a_field_gets_the_form_that_it_accepts(kind: Any, written: str, expected
         ("yaml", "a: 2026-1-2 3:04:05.1 -5\nA: 0x10\nb: 012\nc: +1e3\nd: [{z: 1, y: 2}]"),
     ],
 )
-def test_unusual_spellings_keep_their_meaning(suffix: str, text: str) -> None:
+def test_unusual_number_and_time_literals_survive_sync_and_export(suffix: str, text: str) -> None:
     parsed = tomllib.loads(text) if suffix == "toml" else YAML(typ="safe", pure=True).load(text)
     model = create_model("Cased", __base__=Anything, a=(Any, ...), A=(Any, ...))
     keys = synced(text, {}, suffix=suffix)
@@ -175,7 +181,7 @@ def test_unusual_spellings_keep_their_meaning(suffix: str, text: str) -> None:
     assert synced(exported(keys), {}) == keys
 
 
-def test_an_octal_number_that_would_be_read_as_decimal_is_refused() -> None:
+def test_octal_number_that_would_load_as_decimal_is_rejected() -> None:
     header = "%YAML 1.1\n---\n"
     with pytest.raises(CliError, match="'log/mode' is an octal number"):
         synced(header + "log: {mode: 0755}", {})
@@ -183,7 +189,7 @@ def test_an_octal_number_that_would_be_read_as_decimal_is_refused() -> None:
     assert load(Anything, keys).model_dump() == {"a": 7, "b": [0o755], "c": "0755", "d": 16}
 
 
-def test_keys_cannot_set_the_options_of_the_settings(tmp_path: Path) -> None:
+def test_synced_key_cannot_set_pydantic_env_file_option(tmp_path: Path) -> None:
     class Open(BaseSettings, extra="allow"):
         pass
 

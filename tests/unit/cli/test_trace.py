@@ -1,4 +1,4 @@
-"""``raftkv trace`` shows what ``--record`` has written."""
+"""Tests for ``raftkv trace``, which prints simulations saved with ``--record``."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ STORY = encode_traces([RecordedTrace("title", ["a"], [StoryEvent(1, "a", "a star
 
 @pytest.mark.deep
 @pytest.mark.parametrize("command", ["compare killed-leader", "simulate --seeds 1 --from 3"])
-def test_a_recorded_run_is_shown(tmp_path: Path, command: str) -> None:
+def test_trace_with_no_messages_prints_recorded_events_but_not_rpcs(tmp_path: Path, command: str) -> None:
     file = str(tmp_path / "run.json")
     assert CliRunner().invoke(main, [*command.split(), "--record", file]).exit_code == 0
     assert "RequestVote" in Path(file).read_text()
-    shown = CliRunner().invoke(main, ["trace", "--no-messages", file]).stdout
-    assert "is elected leader of term" in shown
-    assert "RequestVote" not in shown
+    stdout = CliRunner().invoke(main, ["trace", "--no-messages", file]).stdout
+    assert "is elected leader of term" in stdout
+    assert "RequestVote" not in stdout
 
 
 @pytest.mark.parametrize(
@@ -29,7 +29,7 @@ def test_a_recorded_run_is_shown(tmp_path: Path, command: str) -> None:
     ["", "[]", "{}", STORY.replace("/1", "/2"), STORY.replace('["a"]', "[]"), STORY.replace(": 1", ': "1"')],
     ids=["empty", "list", "no fields", "newer", "unknown lane", "wrong type"],
 )
-def test_other_files_are_usage_errors(content: str) -> None:
+def test_malformed_or_newer_trace_file_is_usage_error(content: str) -> None:
     result = CliRunner().invoke(main, ["trace", "-"], input=content)
     assert result.exit_code == 2
     assert "not a recorded simulation" in result.stderr

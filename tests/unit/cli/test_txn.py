@@ -1,5 +1,6 @@
-"""``txn``, ``batch``, and what the key-value commands say of the past, leases, folders and ranges: against a
-node's own handlers.
+"""Tests for ``txn`` and ``batch``, and for the key-value commands' revision, lease and prefix options.
+
+The commands run against the real REST handlers.
 """
 
 from __future__ import annotations
@@ -19,40 +20,42 @@ from tests.support.cli.run_commands import run, run_at
 LOOSE = {"if": [{"key": "k", "value": "old"}], "then": [{"put": {"key": "k", "value": "new"}}]}
 
 
-def test_a_transaction_from_a_file_and_from_a_pipe(node: RestNode, tmp_path: Path) -> None:
+def test_txn_exits_0_for_then_branch_and_1_for_else_branch(node: RestNode, tmp_path: Path) -> None:
     file = tmp_path / "swap.json"
     file.write_text(json.dumps({**LOOSE, "else": [{"get": {"key": "k"}}, {"get": {"prefix": "none"}}]}))
     assert run(node, "put", "k", "older").exit_code == 0
-    lost = run(node, "txn", str(file))
-    assert lost.stdout == "applied 'else' (revision 1)\nget: 1 found\n  k\tolder\nget: 0 found\n"
-    assert lost.exit_code == 1, "a script must see that it was the other branch"
+    else_result = run(node, "txn", str(file))
+    assert else_result.stdout == "applied 'else' (revision 1)\nget: 1 found\n  k\tolder\nget: 0 found\n"
+    assert else_result.exit_code == 1, "a script must see that it was the other branch"
 
     assert run(node, "put", "k", "old").exit_code == 0
-    won = run(node, "txn", "-", "--output", "json", stdin=file.read_bytes())
-    assert won.exit_code == 0
+    then_result = run(node, "txn", "-", "--output", "json", stdin=file.read_bytes())
+    assert then_result.exit_code == 0
     results = [{"put": {"revision": 3, "version": 3, "created": False}}]
-    assert json.loads(won.stdout) == {"revision": 3, "succeeded": True, "results": results}
+    assert json.loads(then_result.stdout) == {"revision": 3, "succeeded": True, "results": results}
 
 
 @pytest.mark.parametrize(("command", "exit_code"), [("txn", 0), ("batch", 3)])
-def test_results_that_were_not_kept(start_node: StartNode, command: str, exit_code: int) -> None:
+def test_omitted_results_print_reason_and_exit_3_only_for_batch(
+    start_node: StartNode, command: str, exit_code: int
+) -> None:
     response = {"revision": 7, "succeeded": True, "results": None, "detail": "the results were too large"}
     node = start_node(answer(response))
-    done = run_at(node.url, command, "-", stdin="{}")
-    assert (done.exit_code, done.stderr) == (exit_code, "the results were too large\n")
-    assert "revision 7" in done.stdout
+    result = run_at(node.url, command, "-", stdin="{}")
+    assert (result.exit_code, result.stderr) == (exit_code, "the results were too large\n")
+    assert "revision 7" in result.stdout
 
 
-def test_a_batch_tells_of_each_operation(node: RestNode) -> None:
+def test_batch_prints_each_result_and_exits_1_if_any_operation_fails(node: RestNode) -> None:
     operations = [
         {"put": {"key": "a", "value": "1"}},
         {"increment": {"key": "a", "by": 4}},
         {"txn": {"if": [{"key": "none", "target": "exists"}], "else": [{"get": {"key": "a"}}]}},
         {"delete": {"prefix": "b"}},
     ]
-    done = run(node, "batch", "-", stdin=json.dumps({"ops": operations}))
-    assert done.exit_code == 0
-    assert done.stdout.splitlines() == [
+    result = run(node, "batch", "-", stdin=json.dumps({"ops": operations}))
+    assert result.exit_code == 0
+    assert result.stdout.splitlines() == [
         "put: created (version 1)",
         "increment: now 5",
         "txn: applied 'else'",
@@ -79,7 +82,7 @@ def test_a_batch_tells_of_each_operation(node: RestNode) -> None:
         ),
     ],
 )
-def test_a_failed_increment_names_its_key(node: RestNode, keys: list[str], says: str) -> None:
+def test_failed_increment_error_names_candidate_keys(node: RestNode, keys: list[str], says: str) -> None:
     run(node, "put", "text", "x")
     run(node, "put", "large", str(2**63 - 1))
     increments = [{"increment": {"key": key}} for key in keys]
@@ -88,26 +91,26 @@ def test_a_failed_increment_names_its_key(node: RestNode, keys: list[str], says:
     assert (failed.exit_code, failed.stderr) == (1, f"Error: {says}\n")
 
 
-def test_what_is_no_transaction_is_refused_with_its_reason(node: RestNode) -> None:
+def test_invalid_json_is_usage_error_for_txn_and_batch(node: RestNode) -> None:
     for command in ("txn", "batch"):
-        done = run(node, command, "-", stdin="{")
-        assert (done.exit_code, done.stdout) == (2, "")
-        assert "isn't JSON" in done.stderr
+        result = run(node, command, "-", stdin="{")
+        assert (result.exit_code, result.stdout) == (2, "")
+        assert "isn't JSON" in result.stderr
 
 
-def test_put_with_a_lease(node: RestNode) -> None:
+def test_put_attaches_new_or_existing_lease_and_rejects_unknown_lease(node: RestNode) -> None:
     assert run(node, "put", "k", "v", "--ttl", "30s").stdout == "created k (revision 1, version 1, lease 1)\n"
     assert run(node, "put", "k2", "v", "--lease", "1").exit_code == 0
     assert node.store.list_leased_keys(1) == [b"k", b"k2"]
     assert run(node, "put", "k", "v", "--ttl", "1s", "--lease", "1").exit_code == 2
-    refused = run(node, "put", "k", "v", "--lease", "9")
-    assert (refused.exit_code, refused.stderr) == (
+    rejected = run(node, "put", "k", "v", "--lease", "9")
+    assert (rejected.exit_code, rejected.stderr) == (
         1,
         "Error: there is no lease 9; it may have expired or been revoked\n",
     )
 
 
-def test_old_revisions(node: RestNode) -> None:
+def test_revision_option_makes_get_and_list_read_past_state(node: RestNode) -> None:
     for value in ("1", "2"):
         run(node, "put", "k", value)
     run(node, "put", "l", "")
@@ -118,20 +121,20 @@ def test_old_revisions(node: RestNode) -> None:
     assert "revision 9" in run(node, "get", "k", "--revision", "9").stderr
 
 
-def test_folders_stand_among_the_keys_in_order(node: RestNode) -> None:
+def test_list_with_delimiter_sorts_common_prefixes_among_keys(node: RestNode) -> None:
     for key in ("a", "b/1", "b/2", "c", "d/1"):
         run(node, "put", key, "v")
     assert run(node, "list", "--delimiter", "/").stdout == "a\tv\nb/\nc\tv\nd/\n"
     assert run(node, "list", "--delimiter", "/", "--reverse", "--keys-only").stdout == "d/\nc\nb/\na\n"
     assert run(node, "list", "--delimiter", "/", "--limit", "2").stdout == "a\tv\nb/\n"
     assert run(node, "list", "b/", "--delimiter", "/").stdout == "b/1\tv\nb/2\tv\n"
-    listed = json.loads(run(node, "list", "--delimiter", "/", "--output", "json").stdout)
-    assert listed[1] == {"prefix": "b/"}
+    entries = json.loads(run(node, "list", "--delimiter", "/", "--output", "json").stdout)
+    assert entries[1] == {"prefix": "b/"}
     assert run(node, "list", "b/", "--count").stdout == "2\n"
     assert json.loads(run(node, "list", "--count", "--output", "json").stdout) == {"count": 5, "revision": 5}
 
 
-def test_a_prefix_is_deleted(node: RestNode) -> None:
+def test_prefix_delete_removes_matching_keys_and_rejects_empty_prefix(node: RestNode) -> None:
     for key in ("a/1", "a/2", "b"):
         run(node, "put", key, "v")
     assert run(node, "delete", "a/", "--prefix").stdout == "deleted 2 keys (revision 4)\n"
@@ -147,7 +150,7 @@ def test_a_prefix_is_deleted(node: RestNode) -> None:
     [(30, (), 6), (29, (), 8), (30, ("--ttl", "1h"), 8)],
     ids=["at once", "too many", "too many with leases"],
 )
-def test_keys_are_deleted_in_steps_if_necessary(
+def test_prefix_delete_over_work_limit_runs_in_idempotent_batches(
     node: RestNode, monkeypatch: pytest.MonkeyPatch, steps: int, options: tuple[str, ...], revision: int
 ) -> None:
     monkeypatch.setattr("raftkv.cli.data.kv.DELETE_BATCH_KEYS", 2)
@@ -161,17 +164,19 @@ def test_keys_are_deleted_in_steps_if_necessary(
     assert node.store.revision == revision + 2, "each step is done once"
 
 
-def test_a_deletion_shows_its_progress(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    shown: list[int | None] = []
+def test_prefix_delete_advances_progress_bar_per_batch(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    progress: list[int | None] = []
 
     @contextmanager
     def bar(unit: str, total: int | None, output: str) -> Iterator[Callable[[int], None]]:
-        shown.append(total)
-        yield shown.append
+        progress.append(total)
+        yield progress.append
 
     monkeypatch.setattr("raftkv.cli.data.kv.show_progress_bar", bar)
     monkeypatch.setattr("raftkv.cli.data.kv.DELETE_BATCH_KEYS", 2)
     node.service.machine.work_limit = OPERATION_COST + RANGE_COST + 29
     node.store.apply_writes([(b"a/%d" % number, b"v", None) for number in range(5)])
     run(node, "delete", "a/", "--prefix")
-    assert shown == [5, 2, 2, 1]
+    assert progress == [5, 2, 2, 1]

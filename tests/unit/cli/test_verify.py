@@ -1,4 +1,4 @@
-"""``raftkv verify``: exit codes, the picture, and invalid files."""
+"""Tests for ``raftkv verify``: exit codes, the violation diagram, and invalid files."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ def run(tmp_path: Path, history: list[Operation], *arguments: str) -> Result:
     return CliRunner().invoke(main, ["verify", str(path), *arguments])
 
 
-def test_linearizable_is_0(tmp_path: Path) -> None:
+def test_linearizable_history_exits_0(tmp_path: Path) -> None:
     result = run(tmp_path, GOOD)
     assert (result.exit_code, result.stdout) == (0, "2 operations: linearizable\n")
 
 
-def test_refused_is_1_with_a_picture(tmp_path: Path) -> None:
+def test_non_linearizable_history_exits_1_and_marks_offending_operation(tmp_path: Path) -> None:
     result = run(tmp_path, BAD)
     assert result.exit_code == 1
     assert "! c2  get a    none @0" in result.stdout
     assert "history.jsonl: not linearizable" in result.stderr
 
 
-def test_html(tmp_path: Path) -> None:
+def test_html_report_is_written_only_for_non_linearizable_history(tmp_path: Path) -> None:
     target = tmp_path / "picture.html"
     assert run(tmp_path, BAD, "--html", str(target)).exit_code == 1
     assert target.read_text().startswith("<!doctype html>")
@@ -46,13 +46,13 @@ def test_html(tmp_path: Path) -> None:
     assert not target.exists()
 
 
-def test_undecided_is_1(tmp_path: Path) -> None:
+def test_checker_timeout_exits_1(tmp_path: Path) -> None:
     result = run(tmp_path, hopeless(), "--timeout", "200ms", "--model", "register")
     assert result.exit_code == 1
     assert "no result within the time limit" in result.stderr
 
 
-def test_a_register(tmp_path: Path) -> None:
+def test_history_with_cas_operation_requires_register_model(tmp_path: Path) -> None:
     history = [WRITE, Operation("c", Cas(b"a", b"1", b"2"), 2, 3, RecordedOutcome.OK, WriteResult())]
     assert run(tmp_path, history, "--model", "register").exit_code == 0
     result = run(tmp_path, history)
@@ -61,7 +61,7 @@ def test_a_register(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("line", ["{}", "nonsense", json.dumps({"client": "c", "op": "put"})])
-def test_no_history_is_2_and_names_the_line(tmp_path: Path, line: str) -> None:
+def test_malformed_history_line_exits_2_with_line_number(tmp_path: Path, line: str) -> None:
     path = tmp_path / "history.jsonl"
     path.write_text("".join(write_history(GOOD)) + line)
     result = CliRunner().invoke(main, ["verify", str(path)])
@@ -69,13 +69,13 @@ def test_no_history_is_2_and_names_the_line(tmp_path: Path, line: str) -> None:
     assert "line 3: " in result.stderr
 
 
-def test_other_wrong_files_are_2(tmp_path: Path) -> None:
+def test_missing_or_binary_history_file_exits_2(tmp_path: Path) -> None:
     assert CliRunner().invoke(main, ["verify", str(tmp_path / "none")]).exit_code == 2
     path = tmp_path / "binary"
     path.write_bytes(b"\xff\xfe\n")
     assert CliRunner().invoke(main, ["verify", str(path)]).exit_code == 2
 
 
-def test_stdin() -> None:
+def test_non_linearizable_history_from_stdin_exits_1() -> None:
     result = CliRunner().invoke(main, ["verify", "-"], input="".join(write_history(BAD)))
     assert result.exit_code == 1

@@ -1,4 +1,4 @@
-"""``raftkv wal dump`` and ``verify``: text, JSON and exit codes."""
+"""Tests for the text output, JSON output and exit codes of ``raftkv wal dump`` and ``wal verify``."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def entry(index: int, data: bytes, kind: EntryKind = EntryKind.BATCH) -> Entry:
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
-    """A log of node n1: a vote, a no-op, a batch of six commands, and one that can't be read."""
+    """Create a WAL for node n1 with a vote, a no-op, a batch of six commands, and an undecodable batch."""
     absent = Condition(ConditionKind.ABSENT)
     revision = Condition(ConditionKind.REVISION_IN, (7,))
     commands = [
@@ -98,7 +98,7 @@ def directory(tmp_path: Path) -> Path:
     return path
 
 
-def test_dump_of_memberships(tmp_path: Path) -> None:
+def test_dump_decodes_membership_entries_or_marks_them_unreadable(tmp_path: Path) -> None:
     joint = Membership((NodeId("n1"), NodeId("n4")), (NodeId("n1"),), (), ((NodeId("n4"), "h:1"),))
     wal, _ = open_wal(OsFileSystem(), tmp_path)
     entries = (
@@ -112,9 +112,9 @@ def test_dump_of_memberships(tmp_path: Path) -> None:
         "ENTRY index=1 term=2 kind=CONFIG time_ms=10 voters n1 n4; outgoing n1; address n4 h:1",
         "ENTRY index=2 term=2 kind=CONFIG time_ms=20 data=12B (in a form this version can't read)",
     ]
-    shown = [json.loads(line) for line in run("dump", tmp_path, "--output", "json").stdout.splitlines()]
-    known = [line["membership"] for line in shown if line["type"] == "ENTRY"]
-    assert known == [["voters n1 n4", "outgoing n1", "address n4 h:1"], None]
+    records = [json.loads(line) for line in run("dump", tmp_path, "--output", "json").stdout.splitlines()]
+    memberships = [line["membership"] for line in records if line["type"] == "ENTRY"]
+    assert memberships == [["voters n1 n4", "outgoing n1", "address n4 h:1"], None]
 
 
 def damage(directory: Path, needle: bytes) -> None:
@@ -124,7 +124,7 @@ def damage(directory: Path, needle: bytes) -> None:
     segment.write_bytes(raw)
 
 
-def test_dump_for_people(directory: Path) -> None:
+def test_text_dump_prints_summary_line_per_record(directory: Path) -> None:
     lines = [" ".join(line.split()[4:]) for line in run("dump", directory).stdout.splitlines()]
     assert lines == [
         "",
@@ -139,7 +139,7 @@ def test_dump_for_people(directory: Path) -> None:
     ]
 
 
-def test_dump_for_machines_is_exact(directory: Path) -> None:
+def test_json_dump_contains_all_commands_with_exact_keys_and_values(directory: Path) -> None:
     records = [json.loads(line) for line in run("dump", directory, "--output", "json").stdout.splitlines()]
     assert [record["type"] for record in records].count("ENTRY") == 3
     (batch,) = [record for record in records if record.get("index") == 2]
@@ -153,7 +153,7 @@ def test_dump_for_machines_is_exact(directory: Path) -> None:
     assert (unreadable["commands"], unreadable["data_bytes"]) == (None, 1)
 
 
-def test_every_command_is_shown() -> None:
+def test_every_command_type_has_dump_format() -> None:
     txn = encode_txn(
         [Compare(b"a", CompareTarget.VERSION, CompareOperator.EQUAL, 3)],
         [encode_put(b"b", b"x"), encode_get(b"c")],
@@ -189,20 +189,20 @@ def test_every_command_is_shown() -> None:
         ): "etcd txn if 0 comparisons then [etcd put a lease=7]",
         msgpack.packb([99, b"a"]): "unknown 9263c40161",
     }
-    name, shown = wal_formatting.decode_batch_for_display(
+    name, decoded = wal_formatting.decode_batch_for_display(
         encode_batch(BatchId("n1", 1, 2, 1), list(commands))
     )
     assert name == "n1.1.2"
-    assert shown is not None
-    assert [wal_formatting.format_commands([command]) for command in shown] == list(commands.values())
-    compares = shown[list(commands).index(txn)]["compares"]
+    assert decoded is not None
+    assert [wal_formatting.format_commands([command]) for command in decoded] == list(commands.values())
+    compares = decoded[list(commands).index(txn)]["compares"]
     assert compares == [{"key": "a", "target": "version", "relation": "equal", "operand": 3}]
     tags = {command[1] for command in commands}
-    missing = [kind.__name__ for kind in get_args(Command) if kind.__struct_config__.tag not in tags]
+    missing = [cls.__name__ for cls in get_args(Command) if cls.__struct_config__.tag not in tags]
     assert not missing, "add an example of each to `commands`, with what `raftkv wal dump` shows for it"
 
 
-def test_verify_a_sound_log(directory: Path) -> None:
+def test_verify_of_intact_log_prints_summary_and_exits_0(directory: Path) -> None:
     result = run("verify", directory)
     assert result.exit_code == 0
     assert "node n1, cluster 0123456789abcdef, started 1 time\n" in result.stdout
@@ -210,12 +210,12 @@ def test_verify_a_sound_log(directory: Path) -> None:
     assert f"{log}\nintact\n" in result.stdout
 
 
-def test_verify_for_machines(directory: Path) -> None:
+def test_verify_json_reports_node_entry_count_and_no_corruption(directory: Path) -> None:
     report = json.loads(run("verify", directory, "--output", "json").stdout)
     assert (report["node"], report["log"]["entries"], report["damage"]) == ("n1", 3, None)
 
 
-def test_damage_is_1_and_says_where(directory: Path) -> None:
+def test_verify_and_dump_exit_1_and_name_corrupt_segment(directory: Path) -> None:
     damage(directory, b"hello")
     (segment,) = directory.glob("wal-*.log")
     result = run("verify", directory)
@@ -230,7 +230,7 @@ def test_damage_is_1_and_says_where(directory: Path) -> None:
     assert json.loads(run("verify", directory, "--output", "json").stdout)["damage"]
 
 
-def test_a_shortened_log_is_damage(directory: Path) -> None:
+def test_verify_reports_truncation_after_clean_shutdown_as_corruption(directory: Path) -> None:
     (segment,) = directory.glob("wal-*.log")
     segment.write_bytes(segment.read_bytes()[:-40])
     result = run("verify", directory)
@@ -239,14 +239,14 @@ def test_a_shortened_log_is_damage(directory: Path) -> None:
     assert "never acknowledged" not in result.stdout
 
 
-def test_verify_names_a_missing_manifest(directory: Path) -> None:
+def test_verify_reports_missing_manifest_but_exits_0(directory: Path) -> None:
     (directory / "MANIFEST").unlink()
     result = run("verify", directory)
     assert result.exit_code == 0
     assert "the next start replaces the manifest" in result.stdout
 
 
-def test_a_torn_tail_is_no_damage(directory: Path) -> None:
+def test_verify_treats_log_with_torn_tail_as_intact(directory: Path) -> None:
     (segment,) = directory.glob("wal-*.log")
     opened = open_storage(OsFileSystem(), directory, "0123456789abcdef", NodeId("n1"), segment_bytes=4096)
     opened.wal.append_and_sync(
@@ -262,7 +262,7 @@ def test_a_torn_tail_is_no_damage(directory: Path) -> None:
 
 @pytest.fixture
 def shortened(directory: Path) -> Path:
-    """... with snapshots up to 2 and, installed, 5, and a log that begins after 5."""
+    """Add a snapshot at index 2 and an installed snapshot at index 5, so that the log starts after 5."""
     opened = open_storage(OsFileSystem(), directory, "0123456789abcdef", NodeId("n1"), segment_bytes=4096)
     for index in (2, 5):
         writer = opened.snapshots.create_writer(SnapshotMeta(Index(index), Term(2), index * 10), b"")
@@ -274,27 +274,27 @@ def shortened(directory: Path) -> Path:
     return directory
 
 
-def test_dump_of_a_boundary(shortened: Path) -> None:
+def test_dump_prints_snapshot_boundary_record(shortened: Path) -> None:
     assert "BOUNDARY   index=5 term=2 time_ms=50\n" in run("dump", shortened).stdout
     records = [json.loads(line) for line in run("dump", shortened, "--output", "json").stdout.splitlines()]
     (boundary,) = [record for record in records if record["type"] == "BOUNDARY"]
     assert (boundary["index"], boundary["term"], boundary["time_ms"]) == (5, 2, 50)
 
 
-def test_verify_shows_the_snapshots_and_where_the_log_begins(shortened: Path) -> None:
+def test_verify_reports_snapshots_and_log_start_index(shortened: Path) -> None:
     result = run("verify", shortened)
     assert result.exit_code == 0
     assert "log: 1 entry, 6 to 6, the last of term 2, after 5 of term 2; in term 2" in result.stdout
     assert "snapshot up to 5 of term 2: 1 chunk, 571 bytes; restored at startup\n" in result.stdout
     assert "snapshot up to 2 of term 2: 1 chunk, 571 bytes\n" in result.stdout
     report = json.loads(run("verify", shortened, "--output", "json").stdout)
-    assert [(one["index"], one["used"], one["damage"]) for one in report["snapshots"]] == [
+    assert [(row["index"], row["used"], row["damage"]) for row in report["snapshots"]] == [
         (5, True, None), (2, False, None),
     ]  # fmt: skip
     assert report["log"]["begins_after_index"] == 5
 
 
-def test_verify_names_a_damaged_snapshot(shortened: Path) -> None:
+def test_corrupt_snapshot_fails_verify_only_if_needed_at_startup(shortened: Path) -> None:
     older, newest = sorted(shortened.glob("snapshot-*"))
     older.write_bytes(older.read_bytes()[:-1])
     result = run("verify", shortened)
@@ -311,12 +311,12 @@ def test_verify_names_a_damaged_snapshot(shortened: Path) -> None:
 
 
 @pytest.mark.parametrize("command", ["dump", "verify"])
-def test_the_directory_above_is_recognised(directory: Path, command: str) -> None:
+def test_passing_parent_directory_fails_and_suggests_data_directory(directory: Path, command: str) -> None:
     result = run(command, directory.parent)
     assert (result.exit_code, result.stdout) == (1, "")
     assert f"did you mean {directory}?" in result.stderr
 
 
 @pytest.mark.parametrize("command", ["dump", "verify"])
-def test_no_directory_is_a_usage_error(tmp_path: Path, command: str) -> None:
+def test_missing_directory_is_usage_error(tmp_path: Path, command: str) -> None:
     assert run(command, tmp_path / "no").exit_code == 2

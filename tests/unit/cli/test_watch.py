@@ -1,4 +1,4 @@
-"""``raftkv watch``: its output, and continuing at another node."""
+"""Tests for the output and failover of ``raftkv watch``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.state_machine.encoded import encode_compact, encode_put
 from tests.support.virtual_time import MemoryLoop, advance
 
 
-def test_lines(node: RestNode) -> None:
+def test_watch_prints_tab_separated_line_per_matching_event(node: RestNode) -> None:
     for write in (("put", "a", "x\ty"), ("put", "b", "v"), ("delete", "a")):
         run(node, *write)
     result = run(node, "watch", "--from", "1", "--limit", "3")
@@ -21,14 +21,14 @@ def test_lines(node: RestNode) -> None:
     assert run(node, "watch", "b", "--from", "1", "--limit", "1").stdout == "2\tput\tb\tv\n"
 
 
-def test_json(node: RestNode) -> None:
+def test_json_event_includes_previous_value_with_prev_option(node: RestNode) -> None:
     for value in "12":
         run(node, "put", "a", value)
     event = json.loads(run(node, "watch", "--from", "2", "--limit", "1", "--prev", "--output", "json").stdout)
     assert (event["event"], event["id"], event["value"], event["prev"]["value"]) == ("put", "2", "2", "1")
 
 
-def test_what_is_compacted_is_gone(node: RestNode) -> None:
+def test_watch_and_get_at_compacted_revision_exit_1(node: RestNode) -> None:
     for value in "12":
         run(node, "put", "a", value)
     node.run(node.service.propose(encode_compact(2)))
@@ -37,13 +37,14 @@ def test_what_is_compacted_is_gone(node: RestNode) -> None:
         assert (result.exit_code, "compacted" in result.stderr) == (1, True)
 
 
-def test_a_wrong_use(node: RestNode) -> None:
+def test_key_option_combined_with_prefix_is_usage_error(node: RestNode) -> None:
     assert run(node, "watch", "--key", "a", "b").exit_code == 2
 
 
 @pytest.mark.parametrize("stops", [True, False], ids=["stopped", "dead"])
-def test_it_goes_on_at_another_node(command_loop: MemoryLoop, node: RestNode, stops: bool) -> None:
-    """It neither loses a change nor prints one twice."""
+def test_watch_fails_over_without_losing_or_repeating_events(
+    command_loop: MemoryLoop, node: RestNode, stops: bool
+) -> None:
 
     async def fail_over() -> None:
         await advance(1_000)
@@ -56,8 +57,8 @@ def test_it_goes_on_at_another_node(command_loop: MemoryLoop, node: RestNode, st
         await node.service.propose(encode_put(b"a", b"3"))
 
     first = RestNode(command_loop)
-    for each in (first, node):
-        run(each, "put", "a", "1")
+    for replica in (first, node):
+        run(replica, "put", "a", "1")
     command_loop.create_task(fail_over())
     result = run_at(f"{first.url},{node.url}", "watch", "--from", "1", "--limit", "3")
     assert (result.exit_code, result.output) == (0, "1\tput\ta\t1\n2\tput\ta\t2\n3\tput\ta\t3\n")

@@ -1,4 +1,4 @@
-"""The watchdog's timing, with a virtual clock. What it does to processes is in ``system/cli/test_child``."""
+"""Tests for the watchdog's timing, with a virtual clock. ``tests/system/cli`` covers real processes."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ def signals_of(
     obeys: bool = False,
     first_obeys: bool = False,
 ) -> list[tuple[str, int]]:
-    """Which signals a group gets, and when, with 20 s of grace and a margin of 3 s.
+    """Return the signals sent to a process group and their times, with a 20 s grace period and 3 s margin.
 
-    ``inputs`` are what the watchdog reads, by time. Its first wait takes ``pause_s`` too long. If the group
-    ``obeys``, it ends on SIGTERM. With ``first_obeys``, only its first process does.
+    ``inputs`` maps times to the messages that the watchdog reads. Its first wait overruns by ``pause_s``.
+    With ``obeys``, the whole group exits on SIGTERM; with ``first_obeys``, only the group leader does.
     """
     now_s = 0.0
     sent = []
@@ -33,7 +33,8 @@ def signals_of(
         nonlocal now_s, pause_s
         if min(inputs, default=inf) <= now_s:
             return fds, [], []
-        now_s, pause_s = now_s + timeout_s + pause_s, 0
+        now_s = now_s + timeout_s + pause_s
+        pause_s = 0
         return [], [], []
 
     def send(group: int, number: int) -> bool:
@@ -47,12 +48,12 @@ def signals_of(
         watchdog, "os", SimpleNamespace(read=lambda *_: inputs.pop(min(inputs)), write=lambda *_: 0)
     )
 
-    def send_first(group: int, number: int) -> bool:
+    def send_to_leader(group: int, number: int) -> bool:
         send(group, number)
         return not first_obeys
 
     patch.setattr(watchdog, "signal_group", send)
-    patch.setattr(watchdog, "signal_group_leader", send_first)
+    patch.setattr(watchdog, "signal_group_leader", send_to_leader)
     watchdog.watch_process_group(20, 3)
     return sent
 
@@ -66,28 +67,29 @@ def signals_of(
         pytest.param({10: b""}, [("SIGTERM", 10), ("SIGKILL", 27)], id="raftkv is gone"),
     ],
 )
-def test_a_group_is_told_and_then_killed_before_the_lease_ends(
+def test_process_group_is_killed_before_lease_expiry_or_immediately_on_loss(
     monkeypatch: pytest.MonkeyPatch, later: dict[float, bytes], expected: list[tuple[str, int]]
 ) -> None:
     assert signals_of(monkeypatch, {0: b"group 7\nuntil 60\n"} | later) == expected
 
 
-def test_a_group_that_ends_is_not_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_group_that_exits_on_sigterm_gets_no_sigkill(monkeypatch: pytest.MonkeyPatch) -> None:
     assert signals_of(monkeypatch, {0: b"group 7\nuntil 60\n"}, obeys=True) == [("SIGTERM", 40)]
 
 
-def test_the_rest_is_told_when_the_first_process_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remaining_processes_get_sigterm_after_group_leader_exits(monkeypatch: pytest.MonkeyPatch) -> None:
     sent = signals_of(monkeypatch, {0: b"group 7\nuntil 60\n"}, first_obeys=True)
     assert sent == [("SIGTERM", 40), ("SIGTERM", 40), ("SIGKILL", 57)]
 
 
-def test_a_watchdog_that_was_paused_acts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On Linux, the timeout of ``select`` stands still during a SIGSTOP or ``docker pause``."""
+def test_watchdog_paused_past_deadline_sends_sigkill_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On Linux, the ``select`` timeout doesn't advance during SIGSTOP or ``docker pause``."""
     assert signals_of(monkeypatch, {0: b"group 7\nuntil 60\n"}, pause_s=100) == [("SIGKILL", 100)]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="The clocks have other names elsewhere")
-def test_deadlines_are_in_the_time_that_includes_suspends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deadlines_use_boottime_clock_instead_of_monotonic_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """``CLOCK_BOOTTIME`` includes the time that the machine was suspended."""
     monkeypatch.setattr(time, "monotonic", lambda: 100.0)
     monkeypatch.setattr(time, "clock_gettime", {time.CLOCK_BOOTTIME: 700.0}.get)
     assert watchdog.time_since_boot_s() == 700

@@ -1,4 +1,8 @@
-"""A write is retried at the next endpoint only if it certainly wasn't applied. Otherwise: exit code 3."""
+"""Tests for ``raftkv put`` and ``delete``: failover, conditions and usage errors.
+
+Without an idempotency key, a write is retried on the next endpoint only if it definitely wasn't applied. An
+unknown outcome has exit code 3.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,7 @@ each_write = pytest.mark.parametrize("write", [("put", "k", "v"), ("delete", "k"
 
 @pytest.fixture
 def start_node(start_node: StartNode) -> StartNode:
-    """Starts a node that only records its writes, and only has its fault for them."""
+    """Start nodes that record requests and inject their fault only for writes."""
 
     def start(fault: Fault = None) -> FaultyNode:
         node = start_node(fault)
@@ -52,7 +56,7 @@ def start_node(start_node: StartNode) -> StartNode:
     return start
 
 
-def test_a_write_is_done_by_the_first_endpoint_that_takes_it(start_node: StartNode) -> None:
+def test_write_is_sent_only_to_first_reachable_endpoint(start_node: StartNode) -> None:
     one = start_node()
     two = start_node()
     result = run_at(f"{DEAD_URL},{OTHER_DEAD_URL},{one.url},{two.url}", "put", "a/b", "hello")
@@ -72,7 +76,9 @@ def test_a_write_is_done_by_the_first_endpoint_that_takes_it(start_node: StartNo
     ids=str,
 )
 @each_write
-def test_what_was_not_applied_moves_on(start_node: StartNode, error: Fault, write: tuple[str, ...]) -> None:
+def test_unapplied_write_is_retried_on_next_node_after_transient_error(
+    start_node: StartNode, error: Fault, write: tuple[str, ...]
+) -> None:
     one = start_node(error)
     two = start_node()
     assert run_at(f"{one.url},{two.url}", *write).exit_code == 0
@@ -87,7 +93,7 @@ AMBIGUOUS = [
 
 @pytest.mark.parametrize("fault", AMBIGUOUS, ids=str)
 @each_write
-def test_anything_ambiguous_ends_as_unknown_and_is_never_sent_again(
+def test_write_with_unknown_outcome_exits_3_and_is_not_retried(
     start_node: StartNode, fault: Fault, write: tuple[str, ...]
 ) -> None:
     one = start_node(fault)
@@ -99,32 +105,32 @@ def test_anything_ambiguous_ends_as_unknown_and_is_never_sent_again(
 
 
 @pytest.mark.parametrize("fault", [page(200, b"hello"), page(404, b"?"), BAD_GATEWAY, GARBAGE, HANG], ids=str)
-def test_a_write_only_goes_where_a_node_has_answered(start_node: StartNode, fault: Fault) -> None:
-    other = start_node(fault)
+def test_write_skips_endpoint_that_fails_cluster_probe(start_node: StartNode, fault: Fault) -> None:
+    non_node = start_node(fault)
     without_leader = start_node(NO_LEADER)
     node = start_node()
-    other.passes_reads = False
-    for endpoints in ([other, node], [without_leader, other, node]):
-        assert run_at(",".join(each.url for each in endpoints), "put", "k", "v").exit_code == 0
-    assert (other.requests, len(node.requests)) == (["GET /v1/cluster"] * 2, 2)
+    non_node.passes_reads = False
+    for endpoints in ([non_node, node], [without_leader, non_node, node]):
+        assert run_at(",".join(endpoint.url for endpoint in endpoints), "put", "k", "v").exit_code == 0
+    assert (non_node.requests, len(node.requests)) == (["GET /v1/cluster"] * 2, 2)
 
 
-def test_a_write_that_finds_no_node_was_not_applied(start_node: StartNode) -> None:
-    other = start_node(page(404, b"?"))
-    other.passes_reads = False
-    result = run_at(f"{other.url},{DEAD_URL}", "put", "k", "v")
+def test_write_exits_4_if_no_endpoint_is_live_raftkv_node(start_node: StartNode) -> None:
+    non_node = start_node(page(404, b"?"))
+    non_node.passes_reads = False
+    result = run_at(f"{non_node.url},{DEAD_URL}", "put", "k", "v")
     assert (result.exit_code, "HTTP status 404" in result.stderr) == (4, True)
 
 
 @pytest.mark.parametrize("error", [TooLarge("at most 1 byte"), NotANumber("it is not a number")], ids=str)
-def test_a_refusal_is_not_taken_elsewhere(start_node: StartNode, error: Fault) -> None:
+def test_rejected_write_is_not_retried_on_another_node(start_node: StartNode, error: Fault) -> None:
     one = start_node(error)
     two = start_node()
     result = run_at(f"{one.url},{two.url}", "put", "k", "v")
     assert (result.exit_code, result.stderr, two.requests) == (1, f"Error: {error}\n", [])
 
 
-def test_no_quorum_anywhere_is_4(start_node: StartNode) -> None:
+def test_write_without_quorum_exits_4_and_reports_nothing_changed(start_node: StartNode) -> None:
     endpoints = f"{start_node(NO_LEADER).url},{DEAD_URL},{start_node(NO_LEADER).url}"
     result = run_at(endpoints, "put", "k", "v", "--timeout", "2s")
     assert result.exit_code == 4
@@ -136,13 +142,13 @@ def test_no_quorum_anywhere_is_4(start_node: StartNode) -> None:
 
 
 @pytest.mark.usefixtures("command_loop")
-def test_no_node_is_4_and_names_the_endpoints() -> None:
+def test_write_exits_4_and_lists_endpoints_if_all_are_unreachable() -> None:
     result = run_at(f"{DEAD_URL},{OTHER_DEAD_URL}", "put", "k", "v")
     assert result.exit_code == 4
     assert f"{DEAD_URL}, {OTHER_DEAD_URL} (connection refused)" in result.stderr
 
 
-def test_conditions(node: RestNode) -> None:
+def test_conditional_put_and_delete_apply_only_if_condition_holds(node: RestNode) -> None:
     assert run(node, "put", "k", "1", "--if-absent").exit_code == 0
     again = run(node, "put", "k", "2", "--if-absent")
     assert (again.exit_code, "at revision 1" in again.stderr) == (1, True)
@@ -155,8 +161,8 @@ def test_conditions(node: RestNode) -> None:
     assert node.store.get(b"k") is None
 
 
-def test_the_node_is_told_a_shorter_timeout_than_we_wait(start_node: StartNode) -> None:
-    """Each node gets half of the time, less what its answer may take."""
+def test_timeout_sent_to_node_is_shorter_than_client_timeout(start_node: StartNode) -> None:
+    """Each node gets half of the timeout, minus a margin for its response."""
     one = start_node(NO_LEADER)
     two = start_node()
     run_at(f"{one.url},{two.url}", "put", "k", "v", "--timeout", "4s")
@@ -166,7 +172,7 @@ def test_the_node_is_told_a_shorter_timeout_than_we_wait(start_node: StartNode) 
 
 @pytest.mark.parametrize("fault", [CUT, CUT_LATE, LEFT, LATE, BAD_GATEWAY], ids=str)
 @each_write
-def test_with_an_idempotency_key_it_goes_on(
+def test_idempotency_key_enables_failover_after_unknown_outcome(
     start_node: StartNode, fault: Fault, write: tuple[str, ...]
 ) -> None:
     one = start_node(fault)
@@ -176,12 +182,12 @@ def test_with_an_idempotency_key_it_goes_on(
 
 
 @pytest.mark.parametrize("last", [NO_LEADER, QuotaExceeded("full"), LATE, DEAD_URL], ids=str)
-def test_a_retried_write_is_unknown_if_no_node_tells_its_outcome(start_node: StartNode, last: Fault) -> None:
+def test_write_exits_3_if_retries_cannot_resolve_unknown_outcome(start_node: StartNode, last: Fault) -> None:
     endpoints = f"{start_node(CUT_LATE).url},{last if last == DEAD_URL else start_node(last).url}"
     assert run_at(endpoints, "put", "k", "v", "--idempotency-key", "t", "--timeout", "1s").exit_code == 3
 
 
-def test_what_excludes_each_other(node: RestNode) -> None:
+def test_mutually_exclusive_options_are_usage_errors(node: RestNode) -> None:
     for arguments in (
         ("delete", "k", "--prefix", "--end", "l"),
         ("delete", "k", "--prefix", "--if-revision", "1"),
@@ -191,7 +197,7 @@ def test_what_excludes_each_other(node: RestNode) -> None:
         assert run(node, *arguments).exit_code == 2
 
 
-def test_a_value_that_is_missing_is_not_read_from_standard_input(node: RestNode) -> None:
+def test_put_without_value_is_usage_error_instead_of_reading_stdin(node: RestNode) -> None:
     """``raftkv put key $UNSET </dev/null`` must not erase the value."""
     node.store.put(b"k", b"precious", None)
     result = run(node, "put", "k", stdin="")
@@ -199,7 +205,7 @@ def test_a_value_that_is_missing_is_not_read_from_standard_input(node: RestNode)
     assert "Missing argument 'VALUE'" in result.stderr
 
 
-def test_a_value_that_looks_like_an_option(node: RestNode) -> None:
+def test_argument_starting_with_dash_requires_double_dash_separator(node: RestNode) -> None:
     for arguments in (("put", "k", "-5"), ("get", "-k"), ("delete", "--k--"), ("lease", "grant", "-5s")):
         result = run(node, *arguments)
         assert result.exit_code == 2
@@ -207,17 +213,17 @@ def test_a_value_that_looks_like_an_option(node: RestNode) -> None:
     assert (run(node, "put", "k", "--", "-5").exit_code, node.store.get(b"k").value) == (0, b"-5")
 
 
-def test_hints_for_unknown_options_fit_the_command() -> None:
+def test_port_option_hints_at_endpoints_and_unrelated_option_gets_no_hint() -> None:
     assert "use --endpoints HOST:PORT" in CliRunner().invoke(main, ["get", "k", "--port", "8001"]).stderr
     assert CliRunner().invoke(main, ["serve", "--xyzzy"]).stderr.endswith("No such option '--xyzzy'.\n")
 
 
-def test_what_a_node_calls_a_bad_request_is_a_usage_error(node: RestNode) -> None:
+def test_bad_request_response_is_single_line_usage_error(node: RestNode) -> None:
     result = run(node, "put", "k", "v", "--ttl", "1ms")
     assert (result.exit_code, "100ms" in result.stderr, result.stderr.count("\n")) == (2, True, 1)
 
 
-def test_delete_with_empty_end_is_a_usage_error(node: RestNode) -> None:
+def test_delete_with_empty_end_is_usage_error(node: RestNode) -> None:
     """``raftkv delete k --end "$UNSET"`` must not delete the key."""
     assert run(node, "put", "k", "precious").exit_code == 0
     result = run(node, "delete", "k", "--end", "")

@@ -1,4 +1,4 @@
-"""Clients in virtual time, and a node for them."""
+"""Fixtures for client tests: a virtual clock, a REST node, and a client for that node."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ _EPOCH_S = 1_800_000_000
 
 @pytest.fixture(autouse=True)
 def clock(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    """Replaces the module ``time`` where clients read the machine's clocks instead of the event loop's.
+    """Replace ``time`` in the client modules that read system clocks instead of the event loop's clock.
 
-    Raising its ``suspended_s`` is a suspend of the machine, during which the monotonic clock stands still.
+    Increase ``suspended_s`` to simulate a system suspend, during which the monotonic clock doesn't advance.
     """
     clock = SimpleNamespace(
         suspended_s=0.0,
@@ -43,7 +43,7 @@ def clock(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 
 @pytest.fixture
 async def node(loop: MemoryLoop) -> AsyncIterator[RestNode]:
-    # The timers of leases never end, so the loop can't tell that a test hangs.
+    # Lease timers run forever, so the loop can't detect a hung test.
     loop.world.call_later(DEADLINE_S * 1000, lambda: pytest.fail(f"It still waits after {DEADLINE_S:g} s"))
     async with RestNode(loop, ROOMY_LIMITS) as node, passing_time(node.service):
         yield node

@@ -1,4 +1,4 @@
-"""What a client logs and tells its listeners when its cluster fails."""
+"""Tests for the client's connection state, state listeners and logging during cluster failures."""
 
 from __future__ import annotations
 
@@ -24,12 +24,16 @@ def _everything(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, "raftkv")
 
 
-def logged(caplog: pytest.LogCaptureFixture, least: int = logging.INFO) -> list[str]:
-    ours = [each for each in caplog.records if each.name == "raftkv.client" and each.levelno >= least]
-    return [f"{each.levelname} {each.getMessage()}" for each in ours]
+def logged(caplog: pytest.LogCaptureFixture, min_level: int = logging.INFO) -> list[str]:
+    records = [
+        record for record in caplog.records if record.name == "raftkv.client" and record.levelno >= min_level
+    ]
+    return [f"{record.levelname} {record.getMessage()}" for record in records]
 
 
-async def test_an_outage_is_told_once_while_the_call_goes_on(caplog: pytest.LogCaptureFixture) -> None:
+async def test_outage_and_recovery_are_reported_once_without_logging_secrets(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     states: list[ConnectionState] = []
     async with Stub([PUT, DOWN]) as node, AsyncClient(node.url, token="t0ps3cret", timeout=60) as client:
         client.on_state_change(states.append)
@@ -37,8 +41,8 @@ async def test_an_outage_is_told_once_while_the_call_goes_on(caplog: pytest.LogC
         await client.put("k", "v")
         call = asyncio.create_task(client.put("k", "pr1vate"))
         await until(lambda: client.state == DISCONNECTED)
-        tried = len(node.requests)
-        await until(lambda: len(node.requests) > tried)
+        attempts = len(node.requests)
+        await until(lambda: len(node.requests) > attempts)
         node.script = [PUT]
         await call
     assert states == [CONNECTED, DISCONNECTED, CONNECTED]
@@ -50,7 +54,7 @@ async def test_an_outage_is_told_once_while_the_call_goes_on(caplog: pytest.LogC
     assert "pr1vate" not in caplog.text
 
 
-async def test_a_failover_is_only_for_debugging(caplog: pytest.LogCaptureFixture) -> None:
+async def test_failover_is_logged_only_at_debug_level(caplog: pytest.LogCaptureFixture) -> None:
     async with (
         Stub([LOST]) as one,
         Stub([PUT, Stream(progress(1)), Stream(sent("2", 2, "k"), ends=False)]) as two,
@@ -64,21 +68,21 @@ async def test_a_failover_is_only_for_debugging(caplog: pytest.LogCaptureFixture
 
 
 @pytest.mark.parametrize("answer", [problem(412, "condition_failed"), problem(429, "too_many_requests")])
-async def test_a_refusal_is_an_answer(answer: Answer) -> None:
+async def test_rejected_request_sets_state_to_connected(answer: Answer) -> None:
     async with Stub([answer]) as node, AsyncClient(node.url) as client:
         with pytest.raises(RaftkvError):
             await client.put("k", "v", timeout=1)
         assert client.state == CONNECTED
 
 
-async def test_the_error_of_a_proxy_is_no_answer() -> None:
+async def test_bad_gateway_response_sets_state_to_disconnected() -> None:
     async with Stub([Answer({}, 502)]) as node, AsyncClient(node.url) as client:
         with pytest.raises(RaftkvError):
             await client.get("k", timeout=0.1)
         assert client.state == DISCONNECTED
 
 
-def test_a_call_that_fails_while_others_succeed_is_no_outage() -> None:
+def test_failed_call_is_not_outage_if_concurrent_call_got_response() -> None:
     availability = AvailabilityTracker()
     before = availability.response_count
     availability.record_response()
@@ -86,7 +90,7 @@ def test_a_call_that_fails_while_others_succeed_is_no_outage() -> None:
     assert availability.state == CONNECTED
 
 
-async def test_a_lost_lease_is_logged_with_what_it_was_for(caplog: pytest.LogCaptureFixture) -> None:
+async def test_lost_lease_is_logged_with_id_and_key(caplog: pytest.LogCaptureFixture) -> None:
     script = [Answer({"lease": 7, "ttl_ms": 100}), problem(404, "no_such_lease")]
     async with Stub(script) as node, AsyncClient(node.url) as client:
         with pytest.raises(LeaseLost):

@@ -1,4 +1,4 @@
-"""Which nodes a client tries, what it retries, and which error it raises in the end."""
+"""Tests for request execution: endpoint selection, retries, and the error that is finally raised."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ from tests.support.virtual_time import MemoryLoop, advance
 from tests.support.waiting import until
 
 PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
-NOBODY = "http://127.0.0.1:1"  # nobody listens there
+NOBODY = "http://127.0.0.1:1"  # nothing listens on this port
 
 
-async def test_a_write_whose_answer_is_lost_is_asked_again_under_the_same_key() -> None:
+async def test_write_with_lost_response_is_retried_with_same_idempotency_key() -> None:
     async with Stub([LOST]) as one, Stub([PUT]) as two, AsyncClient([one.url, two.url]) as client:
         assert (await client.put("k", "v")).revision == 7
         first = one.requests[0]
@@ -37,7 +37,7 @@ async def test_a_write_whose_answer_is_lost_is_asked_again_under_the_same_key() 
         assert (first.method, first.path, first.body) == (second.method, second.path, second.body)
 
 
-async def test_each_write_has_a_key_of_its_own_but_where_one_is_given() -> None:
+async def test_each_write_gets_unique_idempotency_key_unless_caller_sets_key() -> None:
     async with Stub([PUT]) as node, AsyncClient(node.url) as client:
         await client.put("k", "v")
         await client.put("k", "v")
@@ -47,13 +47,13 @@ async def test_each_write_has_a_key_of_its_own_but_where_one_is_given() -> None:
         assert third == "mine"
 
 
-async def test_without_keys_a_write_whose_answer_is_lost_is_not_asked_again() -> None:
+async def test_non_idempotent_write_is_not_retried_after_lost_response() -> None:
     async with (
         Stub([PUT, LOST]) as one,
         Stub([PUT]) as two,
         AsyncClient([one.url, two.url], idempotent=False) as client,
     ):
-        await client.put("k", "v")  # a connection that could be kept, and found broken
+        await client.put("k", "v")  # leaves a pooled connection, which the next write finds broken
         with pytest.raises(Unreachable) as caught:
             await client.put("k", "v")
         assert caught.value.outcome == Outcome.UNKNOWN
@@ -62,7 +62,7 @@ async def test_without_keys_a_write_whose_answer_is_lost_is_not_asked_again() ->
         assert "Idempotency-Key" not in one.requests[0].headers
 
 
-async def test_without_keys_an_answer_that_leaves_it_open_is_raised() -> None:
+async def test_non_idempotent_write_raises_unknown_outcome_without_failover() -> None:
     async with (
         Stub([problem(504, "timeout", "unknown")]) as one,
         Stub([PUT]) as two,
@@ -74,7 +74,7 @@ async def test_without_keys_an_answer_that_leaves_it_open_is_raised() -> None:
         assert not two.requests
 
 
-async def test_what_did_not_happen_is_asked_of_the_next_node_even_without_keys() -> None:
+async def test_non_idempotent_write_fails_over_if_definitely_not_applied() -> None:
     async with (
         Stub([problem(503, "no_quorum")]) as one,
         Stub([PUT]) as two,
@@ -82,13 +82,13 @@ async def test_what_did_not_happen_is_asked_of_the_next_node_even_without_keys()
     ):
         assert (await client.put("k", "v")).revision == 7
         assert len(one.requests) == 1
-        await client.put("k", "v")  # the one that answered stays the one that is asked
+        await client.put("k", "v")  # the client stays with the node that responded
         assert len(one.requests) == 1
 
 
-async def test_a_refusal_that_is_the_same_anywhere_is_raised_as_its_class() -> None:
-    refused = problem(412, "condition_failed", mod_revision=5)
-    async with Stub([refused]) as one, Stub([PUT]) as two, AsyncClient([one.url, two.url]) as client:
+async def test_failed_condition_raises_typed_error_without_failover() -> None:
+    rejection = problem(412, "condition_failed", mod_revision=5)
+    async with Stub([rejection]) as one, Stub([PUT]) as two, AsyncClient([one.url, two.url]) as client:
         with pytest.raises(ConditionFailed, match="it is condition_failed") as caught:
             await client.put("k", "v", if_revision=4)
         assert caught.value.extra == {"mod_revision": 5}
@@ -97,12 +97,12 @@ async def test_a_refusal_that_is_the_same_anywhere_is_raised_as_its_class() -> N
         assert not two.requests
 
 
-async def test_an_unknown_code_keeps_its_status_and_code() -> None:
+async def test_unrecognized_error_preserves_http_status_and_code() -> None:
     async with Stub([problem(418, "teapot")]) as node, AsyncClient(node.url) as client:
         with pytest.raises(RaftkvError, match="it is teapot") as caught:
             await client.get("k")
         assert (caught.value.status, caught.value.code) == (418, "teapot")
-        assert RaftkvError.status == 500  # the class is as it was
+        assert RaftkvError.status == 500  # the class attribute is unchanged
 
 
 @pytest.mark.parametrize(
@@ -112,10 +112,10 @@ async def test_an_unknown_code_keeps_its_status_and_code() -> None:
         (
             [LOST, problem(503, "no_quorum")],
             Outcome.UNKNOWN,
-        ),  # what the last one says is of its attempt
+        ),  # the last response only describes its own attempt
     ],
 )
-async def test_when_the_time_is_up_any_attempt_that_is_open_counts(
+async def test_timed_out_write_has_unknown_outcome_only_if_any_attempt_did(
     steps: list[Answer | str], outcome: Outcome
 ) -> None:
     async with Stub(list(steps)) as node, AsyncClient(node.url, timeout=0.3) as client:
@@ -126,7 +126,7 @@ async def test_when_the_time_is_up_any_attempt_that_is_open_counts(
 
 
 @pytest.mark.parametrize("status", [500, 502, 503])
-async def test_a_read_that_a_proxy_answers_is_not_of_unknown_outcome(status: int) -> None:
+async def test_proxy_error_on_read_has_not_applied_outcome(status: int) -> None:
     async with (
         Stub([foreign(status)]) as proxy,
         AsyncClient(proxy.url, timeout=0.3) as client,
@@ -137,7 +137,7 @@ async def test_a_read_that_a_proxy_answers_is_not_of_unknown_outcome(status: int
             assert (caught.value.status, caught.value.outcome) == (status, Outcome.NOT_APPLIED)
 
 
-async def test_reads_that_fail_are_never_of_unknown_outcome_for_their_caller() -> None:
+async def test_failed_read_has_not_applied_outcome_even_after_lost_response() -> None:
     async with (
         Stub([LOST, problem(503, "no_quorum")]) as node,
         AsyncClient(node.url, timeout=0.3) as client,
@@ -158,7 +158,7 @@ async def test_reads_that_fail_are_never_of_unknown_outcome_for_their_caller() -
         (500, "internal"),
     ],
 )
-async def test_an_error_from_before_the_log_does_not_say_what_became_of_an_earlier_attempt(
+async def test_rejection_before_proposal_keeps_earlier_unknown_outcome(
     error: tuple[int, str],
 ) -> None:
     async with Stub([LOST, problem(*error)]) as node, AsyncClient(node.url) as client:
@@ -167,8 +167,8 @@ async def test_an_error_from_before_the_log_does_not_say_what_became_of_an_earli
         assert caught.value.outcome == Outcome.UNKNOWN
 
 
-async def test_a_watch_survives_any_number_of_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They are made in an outage of ten minutes."""
+async def test_watch_request_succeeds_after_2500_failed_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A ten-minute outage causes this many attempts."""
     monkeypatch.setattr("raftkv.client.http.retries._BACKOFF_S", (0.0,))
     attempts = 0
 
@@ -182,7 +182,7 @@ async def test_a_watch_survives_any_number_of_attempts(monkeypatch: pytest.Monke
         assert await client._executor.run_with_retries(request, 10.0, attempt) == "done"
 
 
-async def test_too_many_leases_are_reported_at_once() -> None:
+async def test_too_many_leases_error_is_not_retried() -> None:
     """The result is recorded for the idempotency key: a retry would only get it again."""
     async with Stub([problem(429, "too_many_leases")]) as node, AsyncClient(node.url) as client:
         with pytest.raises(RaftkvError, match="too_many_leases"):
@@ -190,18 +190,18 @@ async def test_too_many_leases_are_reported_at_once() -> None:
         assert len(node.requests) == 1
 
 
-async def test_a_node_that_hangs_leaves_time_for_the_next() -> None:
+async def test_hung_node_leaves_part_of_timeout_for_next_node() -> None:
     async with (
         Stub([HANGS]) as one,
         Stub([PUT]) as two,
         AsyncClient([one.url, two.url], timeout=2.0) as client,
     ):
         assert (await client.put("k", "v")).revision == 7
-        told_ms = [int(node.requests[0].query["timeout"].removesuffix("ms")) for node in (one, two)]
-        assert told_ms == [800, 400]  # of half of what is left, with time for the response
+        timeouts_ms = [int(node.requests[0].query["timeout"].removesuffix("ms")) for node in (one, two)]
+        assert timeouts_ms == [800, 400]  # half of the remaining time, minus a margin for the response
 
 
-async def test_members_that_were_not_given_are_learned_and_asked() -> None:
+async def test_client_discovers_members_and_fails_over_to_them() -> None:
     async with Stub([PUT]) as one, Stub([PUT]) as two, AsyncClient(one.url, timeout=5.0) as client:
         one.members = [one.url, two.url]
         await client.put("k", "v")
@@ -211,7 +211,7 @@ async def test_members_that_were_not_given_are_learned_and_asked() -> None:
         assert len(two.requests) == 1
 
 
-async def test_members_are_not_asked_where_only_those_given_may_be() -> None:
+async def test_learn_false_restricts_client_to_configured_endpoints() -> None:
     async with (
         Stub([PUT]) as one,
         Stub([PUT]) as two,
@@ -225,7 +225,7 @@ async def test_members_are_not_asked_where_only_those_given_may_be() -> None:
         assert client.endpoints == (one.url,)
 
 
-async def test_who_is_no_node_is_said_to_be_none() -> None:
+async def test_non_raftkv_response_raises_error_with_wrong_server_hint() -> None:
     html = Answer({}, 200, "text/html")
     async with Stub([html]) as node, AsyncClient(node.url) as client:
         with pytest.raises(InvalidResponse, match="may not be from a raftkv node"):
@@ -239,14 +239,14 @@ async def test_who_is_no_node_is_said_to_be_none() -> None:
 @pytest.mark.parametrize(
     ("status", "advice"), [(301, "redirects to"), (403, "access rules"), (413, "limits")]
 )
-async def test_the_advice_fits_the_answer_of_a_proxy(status: int, advice: str) -> None:
+async def test_proxy_error_advice_depends_on_http_status(status: int, advice: str) -> None:
     async with Stub([foreign(status)]) as proxy, AsyncClient(proxy.url) as client:
         with pytest.raises(RaftkvError, match=advice) as caught:
             await client.put("k", "v")
     assert "port" not in caught.value.detail
 
 
-async def test_a_closed_client_says_so() -> None:
+async def test_call_on_closed_client_raises_runtime_error() -> None:
     client = AsyncClient(NOBODY)
     await client.close()
     await client.close()
@@ -255,37 +255,37 @@ async def test_a_closed_client_says_so() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "ftp://x", "http://x/v1", "http://", "http://x:port"])
-def test_what_is_no_endpoint_is_refused(text: str) -> None:
+def test_invalid_endpoint_raises_value_error(text: str) -> None:
     with pytest.raises(ValueError, match="endpoint"):
         AsyncClient(text)
 
 
 @pytest.mark.parametrize("dead_first", [True, False])
-async def test_a_node_that_says_why_is_heard_though_others_do_not_answer_at_all(dead_first: bool) -> None:
-    async with Stub([problem(503, "no_quorum")]) as one:
-        endpoints = [NOBODY, one.url] if dead_first else [one.url, NOBODY]
+async def test_no_quorum_error_takes_precedence_over_connection_error(dead_first: bool) -> None:
+    async with Stub([problem(503, "no_quorum")]) as node:
+        endpoints = [NOBODY, node.url] if dead_first else [node.url, NOBODY]
         async with AsyncClient(endpoints, timeout=1.0) as client:
             with pytest.raises(NoQuorum):
                 await client.get("k")
 
 
-def test_a_client_that_is_pickled_or_copied_is_a_new_one_with_the_same_settings() -> None:
-    for kind in (AsyncClient, Client):
-        client = kind(NOBODY, timeout=3.0, idempotent=False)
+def test_pickled_or_copied_client_has_same_type_and_settings() -> None:
+    for cls in (AsyncClient, Client):
+        client = cls(NOBODY, timeout=3.0, idempotent=False)
         for other in (pickle.loads(pickle.dumps(client)), copy.copy(client)):
-            assert type(other) is kind
-            assert repr(other) == repr(client) == f"{kind.__name__}('{NOBODY}')"
+            assert type(other) is cls
+            assert repr(other) == repr(client) == f"{cls.__name__}('{NOBODY}')"
             assert other.__reduce__()[0].keywords == client.__reduce__()[0].keywords
 
 
-async def test_a_timeout_is_above_zero() -> None:
+async def test_zero_or_negative_timeout_raises_value_error() -> None:
     async with AsyncClient(NOBODY) as client:
         for timeout in (0, -1.0):
             with pytest.raises(ValueError, match="above zero" if timeout == 0 else "not a duration"):
                 await client.get("k", timeout=timeout)
 
 
-async def test_wrong_endpoints_are_reported_soon_and_all_of_them(
+async def test_never_reached_endpoints_fail_early_with_reason_for_each(
     loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def connect(protocol: object, host: str, port: int) -> NoReturn:
@@ -295,52 +295,52 @@ async def test_wrong_endpoints_are_reported_soon_and_all_of_them(
 
     monkeypatch.setattr(loop, "create_connection", connect)
     endpoints = [NOBODY, "http://127.0.0.1:2", "http://no-such-host.invalid:8001"]
-    caller = AsyncClient(endpoints, timeout=60.0)._executor
-    began_s = asyncio.get_running_loop().time()
-    for ask in (
-        caller.call(Request("GET", "/v1/kv/k")),
-        anext(stream_events(caller, "a watch", "/v1/watch")),
+    executor = AsyncClient(endpoints, timeout=60.0)._executor
+    started_s = asyncio.get_running_loop().time()
+    for call in (
+        executor.call(Request("GET", "/v1/kv/k")),
+        anext(stream_events(executor, "a watch", "/v1/watch")),
     ):
         with pytest.raises(Unreachable) as caught:
-            await ask
+            await call
         assert caught.value.outcome == Outcome.NOT_APPLIED
         for reason in (
             f"{NOBODY}, http://127.0.0.1:2 (connection refused)",
             "invalid:8001 (unknown host name)",
         ):
             assert reason in str(caught.value)
-    assert asyncio.get_running_loop().time() - began_s < 30
-    await caller.close()
+    assert asyncio.get_running_loop().time() - started_s < 30
+    await executor.close()
 
 
-async def test_a_cluster_that_has_answered_may_be_down_for_a_while() -> None:
+async def test_previously_reachable_cluster_is_retried_until_timeout() -> None:
     async with Stub([PUT]) as node, AsyncClient(node.url, timeout=5.0, learn=False) as client:
         await client.put("k", "v")
         await node.close()
         loop = asyncio.get_running_loop()
-        began_s = loop.time()
+        started_s = loop.time()
         with pytest.raises(Unreachable, match="connection refused"):
             await client.get("k")
-        assert loop.time() - began_s > 4
+        assert loop.time() - started_s > 4
 
 
-async def test_ready_waits_for_a_cluster_that_is_starting() -> None:
+async def test_ready_retries_unreachable_cluster_until_timeout() -> None:
     async with AsyncClient(NOBODY) as client:
         loop = asyncio.get_running_loop()
-        began_s = loop.time()
+        started_s = loop.time()
         with pytest.raises(Unreachable):
             await client.ready(timeout=5.0)
-        assert loop.time() - began_s > 4
+        assert loop.time() - started_s > 4
 
 
-async def test_a_node_gives_up_a_backup_before_its_client_does() -> None:
-    """So the node can say why, such as that there is no quorum."""
+async def test_backup_timeout_sent_to_node_is_shorter_than_client_timeout() -> None:
+    """The node times out first, so it can report the reason, such as a lost quorum."""
     async with Stub([Answer({})]) as node, AsyncClient(node.url, timeout=4) as client:
-        assert [piece async for piece in client.backup()] == [b"{}"]
+        assert [chunk async for chunk in client.backup()] == [b"{}"]
         assert 0 < int(node.requests[0].query["timeout"].removesuffix("ms")) < 4000
 
 
-async def test_a_last_attempt_without_time_does_not_hide_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_timeout_of_last_attempt_does_not_mask_earlier_error(monkeypatch: pytest.MonkeyPatch) -> None:
     reasons = []
 
     async def reject(
@@ -357,7 +357,7 @@ async def test_a_last_attempt_without_time_does_not_hide_the_reason(monkeypatch:
     assert reasons[-1] == "no connection in time"
 
 
-async def test_a_write_is_not_sent_again_with_only_milliseconds_left(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_write_is_not_retried_with_only_milliseconds_left(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its response would come too late, and the outcome would be unknown."""
 
     async def reject(self: RequestSender, attempt: RequestAttempt) -> RaftkvError:
@@ -375,13 +375,14 @@ async def test_a_write_is_not_sent_again_with_only_milliseconds_left(monkeypatch
     assert caught.value.outcome == Outcome.NOT_APPLIED
 
 
-async def test_a_write_with_a_short_timeout_still_tries_the_next_node() -> None:
+async def test_write_with_short_timeout_still_fails_over() -> None:
     async with Stub([PUT]) as node, AsyncClient([NOBODY, node.url], timeout=0.2) as client:
         assert (await client.put("k", "v")).revision == 7
 
 
 @pytest.mark.parametrize("denied", [(401, "unauthenticated"), (403, "permission_denied")])
-async def test_credentials_may_be_revoked_after_an_earlier_attempt(denied: tuple[int, str]) -> None:
+async def test_auth_error_on_retry_keeps_earlier_unknown_outcome(denied: tuple[int, str]) -> None:
+    """The credentials may have been revoked after the first attempt was applied."""
     async with Stub([LOST, problem(*denied)]) as node, AsyncClient(node.url) as client:
         with pytest.raises(RaftkvError, match=denied[1]) as caught:
             await client.put("k", "v")

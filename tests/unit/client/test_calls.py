@@ -1,4 +1,4 @@
-"""Locks, elections, views and scans of ``AsyncClient``, on the real REST server."""
+"""Tests for ``AsyncClient`` locks, elections, views and scans against the real REST server."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from tests.support.waiting import DEADLINE_S
 TASKS = 8
 
 
-async def test_a_lock_is_held_by_one_at_a_time_in_the_order_of_its_tokens(node: RestNode) -> None:
-    held, tokens = 0, list[int]()
+async def test_lock_is_mutually_exclusive_with_increasing_fencing_tokens(node: RestNode) -> None:
+    held = 0
+    tokens = list[int]()
 
     async def work(client: AsyncClient) -> None:
         nonlocal held
@@ -33,29 +34,29 @@ async def test_a_lock_is_held_by_one_at_a_time_in_the_order_of_its_tokens(node: 
         assert (info.holder, info.waiters) == (None, 0)
 
 
-async def test_the_lock_of_a_dead_holder_goes_to_the_next(node: RestNode) -> None:
+async def test_lock_abandoned_by_closed_client_is_acquired_with_higher_token(node: RestNode) -> None:
     async with AsyncClient(node.url, learn=False) as client:
         dead = AsyncClient(node.url, learn=False)
         before = await dead.lock("l", ttl=4).acquire()
-        await dead.close()  # its renewals end
+        await dead.close()  # stops lease renewal
         async with client.lock("l", ttl=10.0) as lock:
             assert lock.fencing_token > before
 
 
-async def test_a_transaction_depends_on_the_holder_of_a_lock(node: RestNode) -> None:
+async def test_held_condition_succeeds_only_during_same_lock_acquisition(node: RestNode) -> None:
     async with AsyncClient(node.url, learn=False) as client:
-        for held in (client.lock("l/ö", ttl=10.0), client.campaign("e", ttl=10.0)):
+        for lock in (client.lock("l/ö", ttl=10.0), client.campaign("e", ttl=10.0)):
             with pytest.raises(LockLost):
-                held.held()
-            async with held:
-                still = held.held()
-                assert (await client.txn().when(still).then(Put("k", "1")).commit()).succeeded
-            assert not (await client.txn().when(still).then(Put("k", "2")).commit()).succeeded
-            async with held:  # the same lock, had again
-                assert not (await client.txn().when(still).then(Put("k", "2")).commit()).succeeded
+                lock.held()
+            async with lock:
+                still_held = lock.held()
+                assert (await client.txn().when(still_held).then(Put("k", "1")).commit()).succeeded
+            assert not (await client.txn().when(still_held).then(Put("k", "2")).commit()).succeeded
+            async with lock:  # reacquire the same lock
+                assert not (await client.txn().when(still_held).then(Put("k", "2")).commit()).succeeded
 
 
-async def test_a_view_gives_whole_revisions_and_the_last_of_them(node: RestNode) -> None:
+async def test_view_changes_yields_complete_copy_of_latest_revision(node: RestNode) -> None:
     async with AsyncClient(node.url, learn=False) as client:
         async with client.view("v/") as view:
             changes = view.changes()
@@ -70,31 +71,31 @@ async def test_a_view_gives_whole_revisions_and_the_last_of_them(node: RestNode)
             await client.delete("v/a")
             last = await client.put("v/b", "2")
             await view.wait_for(last.revision)
-            given = await anext(changes)
-            assert {key: item.text for key, item in given.items()} == {"v/b": "2"}
-            given.clear()  # its own
+            snapshot = await anext(changes)
+            assert {key: item.text for key, item in snapshot.items()} == {"v/b": "2"}
+            snapshot.clear()  # a copy, so the view is unaffected
             assert view.value("v/b") == b"2"
-            waiting = [asyncio.ensure_future(each) for each in (anext(changes), view.changed())]
+            waiting = [asyncio.ensure_future(call) for call in (anext(changes), view.changed())]
             await asyncio.sleep(0)
-        for each in waiting:
+        for waiter in waiting:
             with pytest.raises(RuntimeError, match="closed"):
-                await each
+                await waiter
 
 
-async def test_leaders_and_instances_are_followed(node: RestNode) -> None:
+async def test_observe_and_follow_instances_yield_each_change(node: RestNode) -> None:
     async with AsyncClient(node.url, learn=False) as client:
         leaders = client.observe("e")
         instances = client.follow_instances("web")
         assert await anext(leaders) is None
         assert await anext(instances) == ()
         async with client.campaign("e", "one", ttl=10.0) as leadership:
-            now = await anext(leaders)
-            assert now is not None
-            assert (now.value, now.fencing_token) == (b"one", leadership.fencing_token)
+            leader = await anext(leaders)
+            assert leader is not None
+            assert (leader.value, leader.fencing_token) == (b"one", leadership.fencing_token)
             await leadership.proclaim("two")
-            said = await anext(leaders)
-            assert said is not None
-            assert said.value == b"two"
+            proclaimed = await anext(leaders)
+            assert proclaimed is not None
+            assert proclaimed.value == b"two"
         assert await anext(leaders) is None
         async with client.register("web", "10.0.0.7:80", id="a", ttl=10.0) as registration:
             (instance,) = await anext(instances)
@@ -106,19 +107,19 @@ async def test_leaders_and_instances_are_followed(node: RestNode) -> None:
         await instances.aclose()
 
 
-async def test_a_long_list_is_of_one_revision(node: RestNode) -> None:
+async def test_paginated_scan_is_unaffected_by_concurrent_delete(node: RestNode) -> None:
     async with AsyncClient(node.url, learn=False) as client:
         await client.batch(Put(f"k{number:04}", "v") for number in range(1_200))
-        found = []
+        keys = []
         async for item in client.scan("k"):
-            if not found:
+            if not keys:
                 await client.delete_range(prefix="k")
-            found.append(item.key)
-        assert found == [f"k{number:04}" for number in range(1_200)]
+            keys.append(item.key)
+        assert keys == [f"k{number:04}" for number in range(1_200)]
         assert [item async for item in client.scan("k")] == []
 
 
-async def test_a_lease_is_lost_when_its_client_is_closed(node: RestNode) -> None:
+async def test_closing_client_marks_kept_lease_as_lost(node: RestNode) -> None:
     async with AsyncClient(node.url, learn=False) as client:
         lease = client.kept_lease(ttl=6)
         await lease.start()

@@ -1,4 +1,4 @@
-"""What a task holds or waits for is released, however often the task is cancelled."""
+"""Tests that a cancelled task releases its locks, leases and jobs, even if it is cancelled repeatedly."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ async def barrier_member(client: AsyncClient) -> None:
 
 
 async def partitions(client: AsyncClient) -> None:
-    async with client.partitions("name", 2, ttl=TTL_S) as mine:
-        async for _ in mine.changes():
+    async with client.partitions("name", 2, ttl=TTL_S) as assignment:
+        async for _ in assignment.changes():
             pass
 
 
@@ -66,9 +66,9 @@ async def worker(client: AsyncClient) -> None:
 async def queue_loop(client: AsyncClient) -> None:
     queue = client.queue("name", ttl=TTL_S)
     await queue.put("value")
-    async for each in queue:
+    async for claimed_job in queue:
         await forever()
-        await each.ack()
+        await claimed_job.ack()
 
 
 async def schedule(client: AsyncClient) -> None:
@@ -90,8 +90,8 @@ PROGRAMS: dict[str, Program] = {
     "run_as_leader": lambda client: client.run_as_leader("name", forever, ttl=TTL_S),
     "barrier_waiter": lambda client: client.barrier("name", 2, ttl=TTL_S).wait(),
 } | {
-    each.__name__: each
-    for each in (
+    program.__name__: program
+    for program in (
         *(lease, lock_and_waiter, barrier_member, partitions),
         *(job, worker, queue_loop, schedule, rate_limiter),
     )
@@ -124,22 +124,26 @@ for_cancellations = pytest.mark.parametrize("cancel", [by_a_scope, by_a_task_gro
 
 
 async def held(client: AsyncClient) -> list[object]:
-    keys = [key for each in await client.leases() for key in (await client.lease(each.lease)).keys]
+    keys = [
+        key for lease_info in await client.leases() for key in (await client.lease(lease_info.lease)).keys
+    ]
     lock = await client.lock_info("name")
-    leaders = [await client.leader(each) for each in ("name", "schedules/{name}/leader")]
+    leaders = [await client.leader(election) for election in ("name", "schedules/{name}/leader")]
     entries = filter(None, [lock.holder, lock.waiters, *leaders, *await client.instances("name")])
-    # The window of a rate limiter is meant to stay. The name of a worker holds nothing.
+    # A rate limiter's window key is meant to remain, and a worker's name key holds no resource.
     return [*entries, *(key for key in keys if not key.endswith("/window") and "/workers/" not in key)]
 
 
 async def with_own_client(node: RestNode, program: Program) -> None:
-    async with AsyncClient(node.url, learn=False) as own:
-        await program(own)
+    async with AsyncClient(node.url, learn=False) as client:
+        await program(client)
 
 
 @for_programs
 @for_cancellations
-async def test_everything_is_released(client: AsyncClient, program: Program, cancel: Cancel) -> None:
+async def test_cancelled_recipe_releases_all_held_resources(
+    client: AsyncClient, program: Program, cancel: Cancel
+) -> None:
     cancelling = asyncio.ensure_future(cancel(partial(program, client)))
     await asyncio.sleep(1.5)
     assert await held(client)
@@ -150,30 +154,30 @@ async def test_everything_is_released(client: AsyncClient, program: Program, can
 
 @for_programs
 @for_cancellations
-async def test_the_client_closes_after_the_releases(
+async def test_cancelled_client_block_releases_resources_and_closes_client(
     node: RestNode, client: AsyncClient, program: Program, cancel: Cancel
 ) -> None:
-    own = AsyncClient(node.url, learn=False)
+    task_client = AsyncClient(node.url, learn=False)
 
     async def run() -> None:
-        async with own:
-            await program(own)
+        async with task_client:
+            await program(task_client)
 
     await cancel(run)
     await asyncio.sleep(0.5)
     assert not await held(client)
     with pytest.raises(RuntimeError, match="closed"):
-        await own.get("key")
+        await task_client.get("key")
 
 
 @for_programs
-async def test_a_program_may_end_right_after_a_cancelled_scope(
+async def test_resources_are_released_before_cancelled_scope_exits(
     node: RestNode, client: AsyncClient, program: Program
 ) -> None:
     before = asyncio.all_tasks()
     await by_a_scope(partial(with_own_client, node, program))
 
-    # This is what ``asyncio.run`` does at its end.
+    # ``asyncio.run`` cancels the remaining tasks like this when it exits.
     for task in asyncio.all_tasks() - before:
         task.cancel()
     assert not await held(client)
@@ -181,14 +185,16 @@ async def test_a_program_may_end_right_after_a_cancelled_scope(
 
 @for_cancellations
 @pytest.mark.parametrize("program", [job, worker, queue_loop])
-async def test_a_job_keeps_its_attempt(client: AsyncClient, program: Program, cancel: Cancel) -> None:
+async def test_cancellation_requeues_job_without_consuming_attempt(
+    client: AsyncClient, program: Program, cancel: Cancel
+) -> None:
     await cancel(partial(program, client))
-    again = await client.queue("name").get()
-    assert again.attempt == 1
+    requeued = await client.queue("name").get()
+    assert requeued.attempt == 1
 
 
 @for_cancellations
-async def test_a_wait_for_a_job_leaves_nothing_behind(client: AsyncClient, cancel: Cancel) -> None:
+async def test_cancelled_queue_get_leaves_no_claim_or_lease(client: AsyncClient, cancel: Cancel) -> None:
     queue = client.queue("name", ttl=TTL_S)
     await cancel(queue.get)
     await queue.put("value")
@@ -199,14 +205,16 @@ async def test_a_wait_for_a_job_leaves_nothing_behind(client: AsyncClient, cance
 
 
 @for_cancellations
-async def test_a_scheduled_run_is_recorded(client: AsyncClient, cancel: Cancel) -> None:
+async def test_cancelled_scheduled_run_is_recorded_as_interrupted(
+    client: AsyncClient, cancel: Cancel
+) -> None:
     await cancel(partial(schedule, client))
     await asyncio.sleep(0.5)
     assert [run.status for run in await client.schedule_runs("name")] == ["interrupted"]
 
 
 @for_cancellations
-async def test_watches_and_views_end(client: AsyncClient, cancel: Cancel) -> None:
+async def test_cancelled_watch_and_view_leak_no_tasks(client: AsyncClient, cancel: Cancel) -> None:
     async def follow() -> None:
         async with client.view("") as view, client.watch("key") as watch:
             view.on_change(len)
@@ -221,20 +229,20 @@ async def test_watches_and_views_end(client: AsyncClient, cancel: Cancel) -> Non
     assert asyncio.all_tasks() <= before
 
 
-async def test_a_client_that_is_still_closing_opens_again(node: RestNode) -> None:
-    own = AsyncClient(node.url, learn=False)
+async def test_client_can_be_reopened_while_still_closing(node: RestNode) -> None:
+    client = AsyncClient(node.url, learn=False)
 
     async def run() -> None:
-        async with own:
+        async with client:
             await asyncio.sleep(1)
             await forever()
 
-    async def slowly(*_: object) -> None:
+    async def slow_work(*_: object) -> None:
         await asyncio.sleep(10)
 
-    leading = asyncio.ensure_future(own.run_as_leader("name", slowly, ttl=TTL_S))
+    leading = asyncio.ensure_future(client.run_as_leader("name", slow_work, ttl=TTL_S))
     await at_each_await(run)
-    async with own:
+    async with client:
         await leading
         await asyncio.sleep(1)
-        assert await own.leader("name") is None
+        assert await client.leader("name") is None

@@ -1,4 +1,4 @@
-"""Members, readiness, snapshots and services: requests and results."""
+"""Tests for the requests and results of the membership, readiness, snapshot and service list calls."""
 
 from __future__ import annotations
 
@@ -59,7 +59,9 @@ Change = Callable[[AsyncClient], Awaitable[Members]]
         (lambda client: client.move_member("n4", "h:9004"), "PUT /n4", {"address": "h:9004"}),
     ],
 )
-async def test_members(call: Change, asked: str, body: Any) -> None:
+async def test_membership_call_sends_matching_request_and_parses_member_list(
+    call: Change, asked: str, body: Any
+) -> None:
     async with Stub([LIST]) as node, AsyncClient(node.url) as client:
         members = await call(client)
         assert members == ALL
@@ -71,16 +73,16 @@ async def test_members(call: Change, asked: str, body: Any) -> None:
         assert (json.loads(request.body) if request.body else None) == body
 
 
-async def test_a_refused_change_is_raised() -> None:
+async def test_rejected_membership_change_raises_change_refused() -> None:
     async with Stub([problem(409, "change_refused")]) as node, AsyncClient(node.url) as client:
         with pytest.raises(ChangeRefused):
             await client.remove_member("n4")
 
 
-async def test_a_node_that_can_serve_is_found() -> None:
-    waits = Answer({"status": "no quorum", "node": "n1"}, 503)
-    serves = Answer({"status": "ready", "node": "n2"})
-    async with Stub([waits]) as one, Stub([serves]) as two:
+async def test_ready_returns_id_of_ready_node_or_raises_no_quorum() -> None:
+    not_ready = Answer({"status": "no quorum", "node": "n1"}, 503)
+    ready = Answer({"status": "ready", "node": "n2"})
+    async with Stub([not_ready]) as one, Stub([ready]) as two:
         async with AsyncClient([one.url, two.url]) as client:
             assert await client.ready() == "n2"
         async with AsyncClient(one.url) as client:
@@ -88,14 +90,14 @@ async def test_a_node_that_can_serve_is_found() -> None:
                 await client.ready(timeout=1.0)
 
 
-async def test_a_snapshot_is_taken() -> None:
-    taken = Answer({"index": 7, "term": 2, "time_ms": 5, "bytes": 900})
-    async with Stub([taken]) as node, AsyncClient(node.url) as client:
+async def test_take_snapshot_sends_post_and_returns_index_term_and_size() -> None:
+    response = Answer({"index": 7, "term": 2, "time_ms": 5, "bytes": 900})
+    async with Stub([response]) as node, AsyncClient(node.url) as client:
         assert await client.take_snapshot() == SnapshotTaken(7, 2, 900)
         assert (node.requests[0].method, node.requests[0].path) == ("POST", "/v1/snapshot")
 
 
-async def test_services_are_named_as_keys_are() -> None:
-    listed = Answer({"services": [{"name": "web"}, {"name_base64": "/w=="}], "revision": 3})
-    async with Stub([listed]) as node, AsyncClient(node.url) as client:
+async def test_non_utf8_service_name_is_decoded_with_surrogate_escapes() -> None:
+    response = Answer({"services": [{"name": "web"}, {"name_base64": "/w=="}], "revision": 3})
+    async with Stub([response]) as node, AsyncClient(node.url) as client:
         assert await client.services() == ("web", "\udcff")

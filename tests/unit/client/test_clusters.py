@@ -1,4 +1,4 @@
-"""A client works with one cluster, and with what was restored or recovered from it."""
+"""Tests for cluster ID pinning, and for switching to a restored or recovered successor cluster."""
 
 from __future__ import annotations
 
@@ -21,25 +21,23 @@ def node(*script: Step, cluster: str = "old", previous: tuple[str, ...] = ()) ->
     return Stub(list(script) or [PUT], cluster=cluster, previous=previous)
 
 
-def test_the_first_answer_counts_and_successors_are_followed_for_good() -> None:
-    known = ClusterIdPin()
-    assert known.pin_or_verify("")
-    assert known.pin_or_verify("a")
-    assert not known.pin_or_verify("b")
-    assert not known.try_switch_to_successor("a", {"cluster_id": "b", "previous_cluster_ids": ["x"]})
-    assert known.try_switch_to_successor("a", {"cluster_id": "b", "previous_cluster_ids": ["a0", "a"]})
-    assert known.id == "b"
-    assert known.try_switch_to_successor("a", {"cluster_id": "b", "previous_cluster_ids": ["a"]}), (
+def test_first_cluster_id_is_pinned_and_replaced_only_by_successor() -> None:
+    pin = ClusterIdPin()
+    assert pin.pin_or_verify("")
+    assert pin.pin_or_verify("a")
+    assert not pin.pin_or_verify("b")
+    assert not pin.try_switch_to_successor("a", {"cluster_id": "b", "previous_cluster_ids": ["x"]})
+    assert pin.try_switch_to_successor("a", {"cluster_id": "b", "previous_cluster_ids": ["a0", "a"]})
+    assert pin.id == "b"
+    assert pin.try_switch_to_successor("a", {"cluster_id": "b", "previous_cluster_ids": ["a"]}), (
         "asked before it was known"
     )
-    assert not known.try_switch_to_successor("b", {"cluster_id": "a", "previous_cluster_ids": []}), (
-        "never back"
-    )
-    for nonsense in ({}, {"cluster_id": 7}, {"cluster_id": "c", "previous_cluster_ids": None}):
-        assert not known.try_switch_to_successor("b", nonsense)
+    assert not pin.try_switch_to_successor("b", {"cluster_id": "a", "previous_cluster_ids": []}), "never back"
+    for malformed in ({}, {"cluster_id": 7}, {"cluster_id": "c", "previous_cluster_ids": None}):
+        assert not pin.try_switch_to_successor("b", malformed)
 
 
-async def test_a_node_of_another_cluster_is_never_used() -> None:
+async def test_client_does_not_fail_over_to_node_of_another_cluster() -> None:
     async with node() as one, node(cluster="other") as two, AsyncClient([one.url, two.url]) as client:
         await client.put("k", "v")
         assert "Raftkv-Cluster" not in one.requests[0].headers
@@ -49,48 +47,48 @@ async def test_a_node_of_another_cluster_is_never_used() -> None:
         assert (len(one.requests), len(two.requests)) == (3, 0)
 
 
-async def test_a_cluster_that_was_created_anew_is_told_of_at_once() -> None:
-    async with node() as one, AsyncClient(one.url, timeout=3600) as client:
+async def test_recreated_cluster_raises_wrong_cluster_without_waiting_for_timeout() -> None:
+    async with node() as server, AsyncClient(server.url, timeout=3600) as client:
         await client.put("k", "v")
-        one.cluster = "new"
+        server.cluster = "new"
         async with asyncio.timeout(DEADLINE_S):
             with pytest.raises(WrongCluster, match=r"belongs to cluster new, but .* cluster old.*new client"):
                 await client.put("k", "v")
             with pytest.raises(WrongCluster):
                 await anext(aiter(client.watch("k")))
-        assert len(one.requests) == 1
+        assert len(server.requests) == 1
 
 
-async def test_a_restored_cluster_is_followed_and_the_old_one_never_used_again() -> None:
+async def test_client_switches_to_restored_cluster_and_never_back() -> None:
     async with (
-        node(PUT, LOST, LOST, PUT) as one,
-        node(cluster="new", previous=("old", "older")) as two,
-        AsyncClient([one.url, two.url], timeout=2.0) as client,
+        node(PUT, LOST, LOST, PUT) as old_node,
+        node(cluster="new", previous=("old", "older")) as restored_node,
+        AsyncClient([old_node.url, restored_node.url], timeout=2.0) as client,
     ):
         await client.put("k", "v")
-        await client.put("k", "v")  # its answer is lost
-        lost = one.requests[-1]
-        again = two.requests[0]
-        assert lost.headers["Idempotency-Key"] == again.headers["Idempotency-Key"], "done once"
-        assert again.headers["Raftkv-Cluster"] == "new"
-        asked = len(one.requests)
-        await two.close()
+        await client.put("k", "v")  # the response is lost
+        lost = old_node.requests[-1]
+        retry = restored_node.requests[0]
+        assert lost.headers["Idempotency-Key"] == retry.headers["Idempotency-Key"], "done once"
+        assert retry.headers["Raftkv-Cluster"] == "new"
+        request_count = len(old_node.requests)
+        await restored_node.close()
         with pytest.raises((Unreachable, WrongCluster)):
             await client.put("k", "v")
-        assert len(one.requests) == asked
+        assert len(old_node.requests) == request_count
 
 
-async def test_a_lock_of_the_former_cluster_is_lost() -> None:
-    """Even where the new one knows a lease of that number."""
+async def test_lock_is_lost_when_renewal_reaches_restored_cluster() -> None:
+    """This holds even if the restored cluster has a lease with the same ID."""
     async with (
-        node(GRANTED, LOCKED, KEPT) as one,
-        AsyncClient(one.url) as client,
+        node(GRANTED, LOCKED, KEPT) as server,
+        AsyncClient(server.url) as client,
         asyncio.timeout(DEADLINE_S),
     ):
         lock = client.lock("l", ttl=6)
         await lock.acquire()
-        one.cluster = "new"
-        one.previous = ("old",)
+        server.cluster = "new"
+        server.previous = ("old",)
         await lock.wait_lost()
         with pytest.raises(LockLost, match="restored from a backup or recovered"):
             lock.check()
@@ -144,52 +142,56 @@ async def test_lease_is_granted_again_if_client_switches_during_grant() -> None:
             server.script = [problem(404, "no_such_lease")]
 
 
-async def test_a_watch_of_the_former_cluster_ends() -> None:
-    """Whatever revisions the new one has: they may be others."""
-    began = Stream('id: 7\nevent: progress\ndata: {"revision":7}\n\n')
-    async with node(began, problem(410, "compacted", oldest=3)) as one, AsyncClient(one.url) as client:
+async def test_watch_raises_revision_compacted_after_cluster_switch() -> None:
+    """The restored cluster may use the same revision numbers for different changes."""
+    stream = Stream('id: 7\nevent: progress\ndata: {"revision":7}\n\n')
+    async with node(stream, problem(410, "compacted", oldest=3)) as server, AsyncClient(server.url) as client:
         watch = client.watch("k", from_revision=8)
-        together = watch.together()
-        await anext(together)
-        one.cluster = "new"
-        one.previous = ("old",)
+        batches = watch.together()
+        await anext(batches)
+        server.cluster = "new"
+        server.previous = ("old",)
         async with asyncio.timeout(DEADLINE_S):
             with pytest.raises(RevisionCompacted):
-                await anext(together)
-        assert one.requests[-1].headers["Last-Event-ID"] == "0"
+                await anext(batches)
+        assert server.requests[-1].headers["Last-Event-ID"] == "0"
 
 
-async def test_a_watch_of_the_former_cluster_ends_if_another_request_found_the_new_one_first() -> None:
-    began = Stream('id: 7\nevent: progress\ndata: {"revision":7}\n\n')
-    async with node(began, HANGS) as one, AsyncClient(one.url, learn=False) as client:
-        together = client.watch("k").together()
-        await anext(together)
-        waiting = asyncio.ensure_future(anext(together))
-        await until(lambda: len(one.requests) == 2)
-        async with node(problem(410, "compacted", oldest=3), cluster="new", previous=("old",)) as two:
+async def test_watch_raises_revision_compacted_if_cluster_switches_during_reconnect() -> None:
+    stream = Stream('id: 7\nevent: progress\ndata: {"revision":7}\n\n')
+    async with node(stream, HANGS) as old_node, AsyncClient(old_node.url, learn=False) as client:
+        batches = client.watch("k").together()
+        await anext(batches)
+        waiting = asyncio.ensure_future(anext(batches))
+        await until(lambda: len(old_node.requests) == 2)
+        async with node(
+            problem(410, "compacted", oldest=3), cluster="new", previous=("old",)
+        ) as restored_node:
             client._executor.cluster_id_tracker.try_switch_to_successor(
                 "old", {"cluster_id": "new", "previous_cluster_ids": ["old"]}
             )
-            client._executor.endpoints.set_discovered_endpoints([two.url])
-            await one.close()
+            client._executor.endpoints.set_discovered_endpoints([restored_node.url])
+            await old_node.close()
             async with asyncio.timeout(DEADLINE_S):
                 with pytest.raises(RevisionCompacted):
                     await waiting
-            assert two.requests[-1].headers["Last-Event-ID"] == "0"
+            assert restored_node.requests[-1].headers["Last-Event-ID"] == "0"
 
 
-async def test_a_view_reads_anew_where_the_cluster_was_restored() -> None:
+async def test_view_reloads_after_compacted_error_even_at_lower_revision() -> None:
+    """A view sees these responses when its cluster is restored."""
+
     def page(value: str, revision: int, cursor: str | None = None) -> Answer:
         item = {"key": "k", "value": value, "create_revision": 1, "mod_revision": 1, "version": 1}
         return Answer({"items": [item], "cursor": cursor, "revision": revision})
 
-    gone = problem(410, "compacted", oldest=1000)
+    compacted = problem(410, "compacted", oldest=1000)
     script = [
-        *(page("new", 9), gone),
-        *(page("newer", 10, cursor="more"), gone),  # and restored again before the next page
+        *(page("new", 9), compacted),
+        *(page("newer", 10, cursor="more"), compacted),  # and restored again before the next page
         *(page("old", 3), Stream("", ends=False)),
     ]
-    async with node(*script) as one, AsyncClient(one.url) as client, client.view("") as view:
+    async with node(*script) as server, AsyncClient(server.url) as client, client.view("") as view:
         async with asyncio.timeout(DEADLINE_S):
             while view.value("k") != b"old":
                 await view.changed()

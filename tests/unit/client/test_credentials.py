@@ -1,4 +1,4 @@
-"""What a client authenticates with, and where it comes from."""
+"""Tests for client credentials: arguments, environment variables and token files."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ def sent(credentials: Credentials) -> str | None:
     return credentials.get_headers().get("Authorization")
 
 
-def test_given_ones_come_before_the_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_arguments_override_token_variable_which_overrides_token_file(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     file = tmp_path / "token"
     file.write_text(f"{OTHER}\n")
     assert sent(Credentials()) is None
@@ -32,7 +34,7 @@ def test_given_ones_come_before_the_environment(monkeypatch: pytest.MonkeyPatch,
     assert sent(Credentials(user="ä", password="b:c")) == f"Basic {b64encode('ä:b:c'.encode()).decode()}"
 
 
-def test_a_replaced_file_is_read_again(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_token_file_is_reloaded_after_replacement(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     file = tmp_path / "token"
     monkeypatch.setenv("RAFTKV_TOKEN_FILE", str(file))
     credentials = Credentials()
@@ -42,33 +44,36 @@ def test_a_replaced_file_is_read_again(monkeypatch: pytest.MonkeyPatch, tmp_path
     assert sent(credentials) == f"Bearer {TOKEN}"
     file.unlink()
     assert sent(credentials) == f"Bearer {TOKEN}", "it is being replaced"
-    # The size differs, because many kernels give writes within a few milliseconds the same time.
+    # Change the size too, because many kernels give the same mtime to writes a few milliseconds apart.
     file.write_text(f"{OTHER}\n")
     assert sent(credentials) == f"Bearer {OTHER}"
 
 
 @pytest.mark.parametrize("given", [(None, "a", None), (None, None, "b"), (TOKEN, "a", "b")])
-def test_they_are_a_token_or_a_user(given: tuple[str | None, str | None, str | None]) -> None:
+def test_incomplete_or_conflicting_credentials_raise_value_error(
+    given: tuple[str | None, str | None, str | None],
+) -> None:
     with pytest.raises(ValueError, match="give a token, or a user and a password"):
         Credentials(*given)
 
 
-def test_a_copied_client_has_them_but_does_not_show_them() -> None:
+def test_client_copy_keeps_credentials_and_repr_hides_password() -> None:
     client = AsyncClient("http://127.0.0.1:1", user="ada", password="secret")
     assert sent(copy.copy(client)._executor.credentials) == sent(client._executor.credentials)
     assert "secret" not in repr(client)
 
 
-def test_a_scheduled_command_remembers_its_former_token(
+def test_derived_client_keeps_previous_token_as_fallback_after_rotation(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
+    """Scheduled commands derive their clients with ``with_endpoints``."""
     (file := tmp_path / "token").write_text(TOKEN)
     monkeypatch.setenv("RAFTKV_TOKEN_FILE", str(file))
     client = AsyncClient("http://127.0.0.1:1")
     assert sent(client.with_endpoints("a:1")._executor.credentials) == f"Bearer {TOKEN}"
     file.write_text(f"{OTHER}\n")
     tried = [
-        each["Authorization"].split()[1]
-        for each in client.with_endpoints("a:1")._executor.credentials.iter_fallback_headers()
+        headers["Authorization"].split()[1]
+        for headers in client.with_endpoints("a:1")._executor.credentials.iter_fallback_headers()
     ]
     assert tried == [OTHER, TOKEN, OTHER]

@@ -1,5 +1,7 @@
-"""Every form of cron expression, at every kind of clock change, compared with a model that looks at the clock
-once a minute. The model parses nothing: each form is listed with what it means.
+"""Tests for cron expressions around clock changes, such as daylight saving time (DST) transitions.
+
+Every form of expression is compared with a reference model that checks the clock once a minute. The model has
+no parser: each form is listed with its meaning.
 """
 
 from __future__ import annotations
@@ -68,11 +70,11 @@ def days_left(day: date) -> int:
 
 def is_last_working_day(day: date) -> bool:
     rest = [day + timedelta(count) for count in range(days_left(day) + 1)]
-    return [each for each in rest if each.isoweekday() <= 5] == [day]
+    return [candidate for candidate in rest if candidate.isoweekday() <= 5] == [day]
 
 
 def day_forms(before: date, named: date) -> dict[str, Callable[[date], bool]]:
-    """The last three fields. Most name the day on which the change ends."""
+    """Map each form of the last three fields to its predicate. Most select the day the change ends on."""
     weekday = named.isoweekday()
     week = (named.day - 1) // 7
     weekday_name = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"][weekday - 1]
@@ -105,31 +107,31 @@ def changes(zone: ZoneInfo, years: range) -> Iterator[int]:
         return datetime.fromtimestamp(instant, zone).utcoffset()
 
     start, end = (int(datetime(year, 1, 1, tzinfo=UTC).timestamp()) for year in (years.start, years.stop))
-    probes = [(each, offset(each)) for each in range(start, end, 14 * 86_400)]
+    probes = [(instant, offset(instant)) for instant in range(start, end, 14 * 86_400)]
     for (low, before), (high, after) in pairwise(probes):
         if before != after:
-            yield low + bisect_left(range(low, high), True, key=lambda each: offset(each) != before)
+            yield low + bisect_left(range(low, high), True, key=lambda instant: offset(instant) != before)
 
 
 def check(zone: ZoneInfo, change: int) -> None:
-    # Each minute: its instant, what the clocks show, and the times of day that they reach for the first time.
+    # For each minute: its timestamp, its local time, and the local times that are first reached in it.
     minutes = []
     reached = shown_at(zone, change - WINDOW_S) - MINUTE
     for instant in range(change - WINDOW_S, change + WINDOW_S, 60):
-        shown = shown_at(zone, instant)
-        new = [reached + MINUTE * count for count in range(1, (shown - reached) // MINUTE + 1)]
-        minutes.append((instant, shown, new))
-        reached = max(reached, shown)
+        local = shown_at(zone, instant)
+        new = [reached + MINUTE * count for count in range(1, (local - reached) // MINUTE + 1)]
+        minutes.append((instant, local, new))
+        reached = max(reached, local)
     named = shown_at(zone, change + 3600).date()
     forms = day_forms(named - timedelta(1), named)
     expressions = {f"{times.text} {text}": (times, forms[text]) for times in TIMES for text in forms} | NAMES
     for expression, (times, is_day) in expressions.items():
         due = sorted(
             {
-                instant + (second if each == shown else 0)
-                for instant, shown, new in minutes
-                for each in ([shown] if times.is_interval else new)
-                if each.minute in times.minutes and each.hour in times.hours and is_day(each.date())
+                instant + (second if wall == local else 0)
+                for instant, local, new in minutes
+                for wall in ([local] if times.is_interval else new)
+                if wall.minute in times.minutes and wall.hour in times.hours and is_day(wall.date())
                 for second in times.seconds
             }
         )
@@ -154,15 +156,17 @@ def check(zone: ZoneInfo, change: int) -> None:
         pytest.param("Europe/Berlin", 2024, id="at two", marks=pytest.mark.deep),
     ],
 )
-def test_the_changes_of_one_zone(name: str, year: int) -> None:
-    one, other = changes(ZoneInfo(name), range(year, year + 1))
-    check(ZoneInfo(name), one)
-    check(ZoneInfo(name), other)
+def test_due_times_match_reference_model_at_both_dst_transitions(name: str, year: int) -> None:
+    first, second = changes(ZoneInfo(name), range(year, year + 1))
+    check(ZoneInfo(name), first)
+    check(ZoneInfo(name), second)
 
 
 @pytest.mark.deep
-def test_the_changes_of_all_zones() -> None:
-    """Changes are of one kind if they move the clocks equally far from the same time of day, and agree on
+def test_due_times_match_reference_model_for_every_kind_of_clock_change() -> None:
+    """Check one example of each kind of clock change, across all time zones.
+
+    Changes are of the same kind if they move the clocks equally far from the same time of day, and agree on
     whether the month changes. In 2011, Samoa skipped a whole day.
     """
     kinds = {}
@@ -193,7 +197,7 @@ def field_of(values: range) -> st.SearchStrategy[str]:
     offset_s=st.integers(-WINDOW_S, WINDOW_S),
 )
 @example(name="Europe/Berlin", year=2027, minute="30", hour="2", offset_s=-WINDOW_S)
-def test_a_second_of_zero_changes_nothing(
+def test_zero_seconds_field_is_equivalent_to_five_field_expression(
     name: str, year: int, minute: str, hour: str, offset_s: int
 ) -> None:
     five, six = (CronExpression(f"{second}{minute} {hour} * * *", name) for second in ("", "0 "))
@@ -212,8 +216,12 @@ def test_a_second_of_zero_changes_nothing(
         pytest.param("2027-10-31T02:30+01:00", "2027-11-01T02:30+01:00", id="after the second of two runs"),
     ],
 )
-def test_a_schedule_goes_on_from_the_last_run_of_a_worker_of_0_1_0(last: str, following: str) -> None:
-    """Such a worker takes six fields for an interval. It starts anew if the stored expression differs."""
+def test_six_field_daily_schedule_neither_skips_nor_repeats_run_at_dst(last: str, following: str) -> None:
+    """A schedule must continue from the last run of a 0.1.0 worker.
+
+    Such a worker treats six fields as an interval, and restarts the schedule if the stored expression
+    differs.
+    """
     cron = CronExpression("0 30 2 * * *", "Europe/Berlin")
     assert cron.expression == "0 30 2 * * *"
     assert (
@@ -224,6 +232,6 @@ def test_a_schedule_goes_on_from_the_last_run_of_a_worker_of_0_1_0(last: str, fo
     )
 
 
-def test_an_interval_that_the_clocks_always_skip_is_never_due() -> None:
+def test_interval_always_inside_dst_gap_raises_never_due_error() -> None:
     with pytest.raises(ValueError, match="is never due"):
         CronExpression("*/30 2 * 3 0L", "Europe/Berlin").next_due_after(1_700_000_000)

@@ -1,4 +1,4 @@
-"""Which endpoints a client accepts."""
+"""Tests for ``EndpointPool``: parsing, discovered endpoints and failure summaries."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from raftkv.client.http.endpoints import EndpointPool
 from raftkv.client.http.transport import CertificateRejected, RequestNotSent
 
 
-def test_endpoints_are_urls_or_hosts_with_ports() -> None:
-    given = EndpointPool("http://a:1/, b:2,").configured
-    assert given == EndpointPool(["http://a:1", "b:2"]).configured == ("http://a:1", "http://b:2")
+def test_endpoint_strings_and_lists_are_normalized_to_urls() -> None:
+    configured = EndpointPool("http://a:1/, b:2,").configured
+    assert configured == EndpointPool(["http://a:1", "b:2"]).configured == ("http://a:1", "http://b:2")
     assert EndpointPool("a/my kv/,https://b/x/%20").configured == ("http://a/my%20kv", "https://b/x/%20")
 
 
@@ -31,12 +31,12 @@ def test_endpoints_are_urls_or_hosts_with_ports() -> None:
         (f"{'a' * 64}:1", ValueError, "is not a valid host name"),
     ],
 )
-def test_other_endpoints_are_rejected(given: Any, error: type[Exception], message: str) -> None:
+def test_invalid_endpoints_are_rejected_with_reason(given: Any, error: type[Exception], message: str) -> None:
     with pytest.raises(error, match=message):
         EndpointPool(given)
 
 
-def test_a_common_reason_is_given_once() -> None:
+def test_failure_summary_groups_endpoints_by_reason() -> None:
     endpoints = EndpointPool("http://a:1,http://b:1,http://c:1")
     for endpoint, reason in (("http://a:1", "refused"), ("http://b:1", "hangs"), ("http://c:1", "refused")):
         endpoints.record_failure(endpoint, RequestNotSent(reason))
@@ -46,16 +46,16 @@ def test_a_common_reason_is_given_once() -> None:
     )
 
 
-def test_members_without_tls_are_not_learned_with_it() -> None:
-    """They would get the client's credentials."""
+def test_https_pool_ignores_discovered_http_endpoints() -> None:
+    """They would receive the client's credentials in plaintext."""
     members = ("http://b:1", "https://c:1")
-    for given, learned in (("https://a:1", ("https://c:1",)), ("http://a:1", members)):
-        endpoints = EndpointPool(given)
+    for configured, discovered in (("https://a:1", ("https://c:1",)), ("http://a:1", members)):
+        endpoints = EndpointPool(configured)
         endpoints.set_discovered_endpoints(members)
-        assert endpoints.all == (given, *learned)
+        assert endpoints.all == (configured, *discovered)
 
 
-def test_failure_summary_lists_a_rejected_certificate_first() -> None:
+def test_failure_summary_lists_rejected_certificate_first() -> None:
     endpoints = EndpointPool("https://a:1,https://b:1")
     endpoints.record_failure("https://a:1", RequestNotSent("refused"))
     endpoints.record_failure("https://b:1", CertificateRejected("bad certificate"))

@@ -1,4 +1,4 @@
-"""The time limits of one request to one node."""
+"""Tests for the timeout of a single ``HttpSession`` request."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from tests.support.client.stub import HANGS, Answer, Slow, Step, Stub
 @pytest.mark.parametrize(
     "step", [HANGS, Slow(Answer({"key": "long enough"}), head_s=5, body_s=20)], ids=["head", "body"]
 )
-async def test_the_timeout_is_for_the_whole_response(step: Step) -> None:
-    exchanges = HttpSession(EventLoopRuntime(), SimHttpTransport(), ssl.create_default_context)
+async def test_fetch_timeout_covers_both_response_headers_and_body(step: Step) -> None:
+    session = HttpSession(EventLoopRuntime(), SimHttpTransport(), ssl.create_default_context)
     loop = asyncio.get_running_loop()
     async with Stub([step]) as node:
-        began_s = loop.time()
+        started_s = loop.time()
         with pytest.raises(NoResponse, match="no response in time"):
-            await exchanges.fetch(Request("GET", "/"), node.url, 10)
-        assert loop.time() - began_s == pytest.approx(10, abs=0.01)
+            await session.fetch(Request("GET", "/"), node.url, 10)
+        assert loop.time() - started_s == pytest.approx(10, abs=0.01)

@@ -1,4 +1,4 @@
-"""A token that is no longer valid is like an outage, and ends when its file has a new one."""
+"""Tests that long-running operations treat an expired token as an outage until the token file is updated."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftkv import AsyncLeadership, Unauthenticated
 from tests.support.client.account import Account
 
 
-async def test_views_and_watches_wait_for_a_new_token(
+async def test_view_and_watch_resume_after_expired_token_is_replaced(
     account: Account, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "raftkv.client")
@@ -28,10 +28,15 @@ async def test_views_and_watches_wait_for_a_new_token(
         await account.renew()
         await asyncio.sleep(11)
         assert (view["k"].text, view.is_current, event.result().item.text) == ("new", True, "new")
-    assert [each.levelname for each in caplog.records if "credentials" in each.message] == ["WARNING", "INFO"]
+    assert [record.levelname for record in caplog.records if "credentials" in record.message] == [
+        "WARNING",
+        "INFO",
+    ]
 
 
-async def test_a_watch_gives_up_when_its_patience_ends(account: Account) -> None:
+async def test_watch_with_expired_token_raises_unauthenticated_within_patience_limit(
+    account: Account,
+) -> None:
     async with account.client() as client, client.watch(prefix="k", patience=5) as watch:
         await account.expire()
         async with asyncio.timeout(6):
@@ -39,7 +44,9 @@ async def test_a_watch_gives_up_when_its_patience_ends(account: Account) -> None
                 await anext(aiter(watch))
 
 
-async def test_what_needs_a_lease_is_lost_and_comes_back(account: Account) -> None:
+async def test_lease_based_recipes_are_lost_on_token_expiry_and_recover_with_new_token(
+    account: Account,
+) -> None:
     terms: list[AsyncLeadership] = []
 
     async def lead(leadership: AsyncLeadership) -> None:
@@ -57,7 +64,7 @@ async def test_what_needs_a_lease_is_lost_and_comes_back(account: Account) -> No
                 pass
 
         work = client.run_as_leader("boss", lead, ttl=3), follow_partitions()
-        tasks = [asyncio.create_task(each) for each in work]
+        tasks = [asyncio.create_task(coroutine) for coroutine in work]
         await asyncio.sleep(1)
         await account.expire()
         await asyncio.sleep(6)
@@ -70,7 +77,7 @@ async def test_what_needs_a_lease_is_lost_and_comes_back(account: Account) -> No
         await asyncio.wait(tasks)
 
 
-async def test_a_token_that_never_was_valid_is_an_error_at_once(account: Account) -> None:
+async def test_token_invalid_at_startup_raises_immediately(account: Account) -> None:
     await account.expire()
     async with account.client() as client, asyncio.timeout(1):
         for call in (client.view("k").start, lambda: client.run_as_leader("boss", asyncio.sleep)):
@@ -78,7 +85,7 @@ async def test_a_token_that_never_was_valid_is_an_error_at_once(account: Account
                 await call()
 
 
-async def test_a_candidate_that_has_never_led_keeps_campaigning(account: Account) -> None:
+async def test_standby_candidate_survives_token_expiry_and_becomes_leader(account: Account) -> None:
     led = asyncio.Event()
 
     async def lead(_: AsyncLeadership) -> None:

@@ -1,4 +1,4 @@
-"""Weeks pass, and nothing grows: a client keeps nothing of the rounds that a program repeats."""
+"""Tests for memory leaks in a long-lived client that uses the same recipes repeatedly."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from raftkv import AsyncClient
 from tests.support.client.growth import size_of_clients
 
-# A view's size rises and falls by about 20 as the rounds go on. A leak must stand out from that.
+# A view's size fluctuates by about 20 between rounds, so a leak must clearly exceed that.
 ROUNDS = 100
 Rounds = Callable[[AsyncClient], AsyncGenerator[None]]
 
@@ -63,9 +63,9 @@ async def a_barrier(client: AsyncClient) -> AsyncGenerator[None]:
 
 
 async def partitions(client: AsyncClient) -> AsyncGenerator[None]:
-    async with client.partitions("jobs", 2, ttl=1) as divided:
+    async with client.partitions("jobs", 2, ttl=1) as assignment:
         while True:
-            await divided.changed(0.4)
+            await assignment.changed(0.4)
             yield
 
 
@@ -82,13 +82,13 @@ async def partitions(client: AsyncClient) -> AsyncGenerator[None]:
         partitions,
     ],
 )
-async def test_rounds_leave_nothing_behind(client: AsyncClient, program: Rounds) -> None:
+async def test_repeated_recipe_use_does_not_leak_client_memory(client: AsyncClient, program: Rounds) -> None:
     rounds = program(client)
     sizes = []
     for _ in range(2):
         for _ in range(ROUNDS):
             await anext(rounds)
-        await asyncio.sleep(3)  # unused leases end
+        await asyncio.sleep(3)  # let unused leases expire
         sizes.append(size_of_clients())
     await rounds.aclose()
     assert sizes[1] - sizes[0] < ROUNDS / 2

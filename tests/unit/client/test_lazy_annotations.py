@@ -1,4 +1,7 @@
-"""Functions whose annotations can't be evaluated. ``./scripts/e2e versions`` runs this with a new Python."""
+"""Tests for callbacks whose annotations can't be evaluated.
+
+``./scripts/e2e versions`` runs this file with a Python version that has lazy annotations.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,9 @@ def program() -> dict[str, Any]:
 
 @pytest.mark.parametrize("form", ["function", "decorated", "partial", "object", "method"])
 @pytest.mark.parametrize("call", ["work", "run_as_leader", "on_change"])
-async def test_the_function_is_called(loop: MemoryLoop, call: str, form: str) -> None:
+async def test_callback_with_unresolvable_annotations_is_called(
+    loop: MemoryLoop, call: str, form: str
+) -> None:
     names = program()
     worker = names["Worker"]()
     forms = names | {"partial": partial(names["with_more"], 1), "object": worker, "method": worker.__call__}
@@ -64,7 +69,7 @@ async def test_the_function_is_called(loop: MemoryLoop, call: str, form: str) ->
     assert names["calls"]
 
 
-def test_a_simulated_test_runs() -> None:
+def test_simulate_runs_function_with_unresolvable_annotations() -> None:
     names = program()
     simulate(seeds=1)(names["function"])()
     assert names["calls"]

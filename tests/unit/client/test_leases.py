@@ -1,4 +1,4 @@
-"""When a lease counts as lost, and how a lock reports it."""
+"""Tests for lease renewal, the detection of a lost lease, and how locks report the loss."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ REVOKED = Answer({"deleted": 1, "revision": 5})
 
 
 async def hold_until_lost(held: AsyncKeptLease | AsyncLock, error: Exception | None = None) -> None:
-    """Hold it in a block that ends, with ``error``, when it is lost."""
+    """Hold the lease or lock until it is lost, then leave the block, raising ``error`` if given."""
     async with asyncio.timeout(DEADLINE_S), held:
         await held.wait_lost()
         assert held.lost
@@ -37,7 +37,7 @@ async def hold_until_lost(held: AsyncKeptLease | AsyncLock, error: Exception | N
             raise error
 
 
-async def test_a_lease_is_renewed_until_its_block_ends_and_revoked_then() -> None:
+async def test_lease_is_renewed_inside_block_and_revoked_on_exit() -> None:
     async with Stub([GRANTED, KEPT, KEPT, KEPT, REVOKED]) as node, AsyncClient(node.url) as client:
         async with asyncio.timeout(DEADLINE_S), client.kept_lease(0.3) as lease:
             while len(node.requests) < 4:
@@ -51,27 +51,27 @@ async def test_a_lease_is_renewed_until_its_block_ends_and_revoked_then() -> Non
         assert lease.lost
 
 
-async def test_a_lease_that_the_cluster_has_ended_is_lost_at_once() -> None:
+async def test_no_such_lease_response_loses_lease_without_retry_or_revoke() -> None:
     gone = problem(404, "no_such_lease")
     async with Stub([GRANTED, gone]) as node, AsyncClient(node.url) as client:
         with pytest.raises(LeaseLost):
             await hold_until_lost(client.kept_lease(0.3))
-        assert len(node.requests) == 2  # there is nothing to be revoked
+        assert len(node.requests) == 2  # there is no lease left to revoke
 
 
-async def test_a_lease_whose_renewals_get_no_answer_is_lost_by_its_own_clock() -> None:
+async def test_lease_is_lost_when_renewals_get_no_response() -> None:
     async with Stub([GRANTED, LOST]) as node, AsyncClient(node.url) as client:
         with pytest.raises(LeaseLost):
             await hold_until_lost(client.kept_lease(0.3))
 
 
-async def test_what_is_raised_in_the_block_comes_before_a_lost_lease() -> None:
+async def test_exception_from_block_takes_precedence_over_lease_lost() -> None:
     async with Stub([GRANTED, problem(404, "no_such_lease")]) as node, AsyncClient(node.url) as client:
         with pytest.raises(ZeroDivisionError):
             await hold_until_lost(client.kept_lease(0.3), ZeroDivisionError())
 
 
-async def test_a_lock_goes_with_a_lease_of_its_own() -> None:
+async def test_lock_grants_dedicated_lease_and_revokes_lease_on_release() -> None:
     async with Stub([LONG, LOCKED, REVOKED]) as node, AsyncClient(node.url) as client:
         lock = client.lock("a/b", ttl=60, wait=2, value="me")
         with pytest.raises(LockLost):
@@ -89,7 +89,7 @@ async def test_a_lock_goes_with_a_lease_of_its_own() -> None:
         assert grant.body == b'{"ttl":"60000ms","key":"a/b"}'
 
 
-async def test_a_lock_that_is_not_had_in_time_leaves_the_queue() -> None:
+async def test_non_blocking_acquire_of_held_lock_raises_and_revokes_lease() -> None:
     async with Stub([LONG, problem(409, "lock_held"), REVOKED]) as node, AsyncClient(node.url) as client:
         with pytest.raises(LockHeld):
             await client.lock("l", ttl=60, wait=0).acquire()
@@ -97,14 +97,14 @@ async def test_a_lock_that_is_not_had_in_time_leaves_the_queue() -> None:
         assert "wait" not in node.requests[1].query
 
 
-async def test_a_lock_that_was_lost_is_told_of_at_the_end_of_its_block() -> None:
+async def test_lost_lock_raises_lock_lost_on_block_exit() -> None:
     steps = [GRANTED, LOCKED, problem(404, "no_such_lease")]
     async with Stub(list(steps)) as node, AsyncClient(node.url) as client:
         with pytest.raises(LockLost, match="before its block ended"):
             await hold_until_lost(client.lock("l", ttl=0.3))
 
 
-async def test_a_lost_lock_that_is_used_again_says_that_it_was_lost() -> None:
+async def test_using_lost_lock_raises_lock_lost_until_released_and_reacquired() -> None:
     steps = [GRANTED, LOCKED, problem(404, "no_such_lease"), LONG, LOCKED, REVOKED]
     async with Stub(list(steps)) as node, AsyncClient(node.url) as client, asyncio.timeout(DEADLINE_S):
         lock = client.lock("l", ttl=0.3)
@@ -119,11 +119,11 @@ async def test_a_lost_lock_that_is_used_again_says_that_it_was_lost() -> None:
         for use in (lock.check, lock.held, lambda: lock.fencing_token, lambda: lock.lease):
             with pytest.raises(LockLost, match=lost):
                 use()
-        async with lock:  # now it is another one
+        async with lock:  # a new acquisition
             lock.check()
 
 
-async def test_who_waits_for_a_lock_and_loses_its_place_too_late_is_told() -> None:
+async def test_waiter_losing_lease_after_wait_deadline_raises_lock_lost() -> None:
     steps = [GRANTED, "hangs", problem(404, "no_such_lease")]
     async with Stub(list(steps)) as node, AsyncClient(node.url) as client:
         async with asyncio.timeout(DEADLINE_S):
@@ -132,7 +132,7 @@ async def test_who_waits_for_a_lock_and_loses_its_place_too_late_is_told() -> No
 
 
 class SlowCalls:
-    """Of a cluster that gets each request at once, and whose answers are on their way for ``slow_s``."""
+    """Fake lease calls whose requests arrive immediately and whose responses take ``slow_s``."""
 
     def __init__(self, slow_s: float) -> None:
         self.slow_s = slow_s
@@ -166,8 +166,8 @@ class SlowCalls:
         return DeleteResult(0, 1)
 
 
-async def test_a_lease_is_lost_when_its_time_has_passed_since_a_request_was_sent() -> None:
-    """For the cluster may have done it then, however late the answer came."""
+async def test_lease_ttl_counts_from_request_send_time_not_response_time() -> None:
+    """The cluster may have started the TTL as soon as the request was sent, however late the response."""
     calls = SlowCalls(0.4)
     lease = AsyncKeptLease(EventLoopRuntime(), calls, 1.0)
     await lease.start()  # at 0.4 s
@@ -178,7 +178,7 @@ async def test_a_lease_is_lost_when_its_time_has_passed_since_a_request_was_sent
     assert lease.lost
     calls.slow_s = 0.2
     lease = AsyncKeptLease(EventLoopRuntime(), calls, 1.0)
-    await lease.start()  # at 0.2 s; renewed at 0.333 s, which is answered at 0.533 s
+    await lease.start()  # at 0.2 s; renewal sent at 0.333 s, response at 0.533 s
     await advance(400)
     calls.slow_s = 60.0
     await advance(720)  # to 1.32 s
@@ -188,7 +188,10 @@ async def test_a_lease_is_lost_when_its_time_has_passed_since_a_request_was_sent
 
 
 async def least_left_share(lease: AsyncKeptLease) -> float:
-    """How close it comes to its end in two TTLs. With a third left, commands and partitions are given up."""
+    """Return the smallest remaining fraction of the lease's TTL over two TTLs.
+
+    With a third remaining, commands are stopped and partitions are released.
+    """
     left_s = []
     for _ in range(30):
         left_s.append(lease.valid_until - asyncio.get_running_loop().time())
@@ -196,18 +199,19 @@ async def least_left_share(lease: AsyncKeptLease) -> float:
     return min(left_s) / lease.ttl_s
 
 
-async def test_the_delays_of_slow_renewals_do_not_add_up() -> None:
+async def test_slow_renewals_keep_over_third_of_ttl_remaining() -> None:
+    """The latencies of successive renewals must not accumulate."""
     async with AsyncKeptLease(EventLoopRuntime(), SlowCalls(0.3), 1.0) as lease:
         assert await least_left_share(lease) > 1 / 3
 
 
 def granted(ttl_s: float) -> Answer:
-    """It also answers renewals, and the revocation."""
+    """Build a response that is valid for a grant, a renewal and a revocation."""
     return Answer({"lease": 7, "ttl_ms": ttl_s * 1000, **REVOKED.document})
 
 
 @pytest.mark.parametrize("ttl_s", [0.6, 3])
-async def test_a_node_that_hangs_does_not_bring_a_short_lease_near_its_end(ttl_s: float) -> None:
+async def test_short_lease_keeps_over_third_of_ttl_despite_hung_node(ttl_s: float) -> None:
     async with (
         Stub([granted(ttl_s), HANGS]) as first,
         Stub([Slow(granted(ttl_s), ttl_s / 10)]) as second,
@@ -217,7 +221,7 @@ async def test_a_node_that_hangs_does_not_bring_a_short_lease_near_its_end(ttl_s
         assert await least_left_share(lease) > 1 / 3
 
 
-async def test_a_short_lease_is_not_lost_because_a_node_hung_before_it_was_granted() -> None:
+async def test_short_lease_is_valid_after_grant_fails_over_from_hung_node() -> None:
     async with (
         Stub([HANGS]) as first,
         Stub([granted(1)]) as second,

@@ -1,4 +1,7 @@
-"""The table of docs/guide/life-cycle.md, for everything that runs for long. List each in ACTIVITIES."""
+"""Tests for the lifecycle of long-running activities: shutdown, errors, outages and restarts.
+
+They check the table in docs/guide/life-cycle.md. Add every new activity to ACTIVITIES.
+"""
 
 from __future__ import annotations
 
@@ -90,12 +93,12 @@ async def put_input(client: AsyncClient) -> None:
 
 @dataclass(frozen=True)
 class Kind:
-    """``run`` calls ``work`` for each piece of work until it is stopped. ``offer`` makes another one."""
+    """A type of activity. ``run`` calls ``work`` per work item until stopped; ``offer`` adds an item."""
 
     run: Callable[..., Awaitable[None]]
     offer: Callable[[AsyncClient], Awaitable[object]] = put_input
-    calls_function: bool = True  # or the work is the body of the user's loop
-    has_grace: bool = True  # as an argument
+    calls_function: bool = True  # False if the work is the body of the user's loop
+    has_grace: bool = True  # whether it accepts a ``grace`` argument
     is_main_loop: bool = True
 
 
@@ -123,7 +126,7 @@ def now() -> float:
 
 @dataclass
 class Process:
-    """Runs an activity with a client of its own, and notes what became of each call of its function."""
+    """An activity that runs on its own client, with the outcomes of its function's calls."""
 
     client: AsyncClient
     behave: Work
@@ -151,11 +154,11 @@ class Process:
 async def running(
     kind: Kind, node: RestNode | harness.Node, behave: Work, client: AsyncClient | None = None, **options: Any
 ) -> AsyncIterator[Process]:
-    """The block begins with the first call of the function."""
-    async with client or AsyncClient(node.url, learn=False, timeout=2) as own:
-        await kind.offer(own)
-        process = Process(own, behave)
-        process.task = asyncio.ensure_future(kind.run(own, process.work, **options))
+    """Run an activity. Enter the block once its function has been called."""
+    async with client or AsyncClient(node.url, learn=False, timeout=2) as activity_client:
+        await kind.offer(activity_client)
+        process = Process(activity_client, behave)
+        process.task = asyncio.ensure_future(kind.run(activity_client, process.work, **options))
         await process.has_begun()
         yield process
     if not process.task.cancelled():
@@ -167,15 +170,15 @@ def takes(duration_s: float) -> Work:
 
 
 async def holds_nothing(client: AsyncClient) -> bool:
-    return not any([(await client.lease(each.lease)).keys for each in await client.leases()])
+    return not any([(await client.lease(lease.lease)).keys for lease in await client.leases()])
 
 
-# -- an orderly stop -----------------------------------------------------------------------------------------
+# -- graceful shutdown ---------------------------------------------------------------------------------------
 
 
 @for_parts()
 @pytest.mark.parametrize("closes", [False, True], ids=["stop", "close"])
-async def test_a_stop_finishes_the_current_work(
+async def test_graceful_shutdown_finishes_current_work_and_releases_keys(
     kind: Kind, node: RestNode, client: AsyncClient, closes: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def behave() -> None:
@@ -192,11 +195,11 @@ async def test_a_stop_finishes_the_current_work(
         await process.task
         assert (len(process.began), process.finished) == (1, 1)
         assert await holds_nothing(client)
-    assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
 @for_parts()
-async def test_a_stop_ends_a_wait_at_once(kind: Kind, node: RestNode, client: AsyncClient) -> None:
+async def test_stop_ends_idle_activity_immediately(kind: Kind, node: RestNode, client: AsyncClient) -> None:
     async with running(kind, node, takes(0)) as process:
         await asyncio.sleep(0.3)
         process.client.stop()
@@ -205,7 +208,7 @@ async def test_a_stop_ends_a_wait_at_once(kind: Kind, node: RestNode, client: As
 
 
 @for_parts()
-async def test_a_part_that_starts_after_the_stop_does_nothing(kind: Kind, client: AsyncClient) -> None:
+async def test_activity_started_after_stop_does_no_work(kind: Kind, client: AsyncClient) -> None:
     await kind.offer(client)
     client.stop()
     process = Process(client, takes(0))
@@ -213,7 +216,7 @@ async def test_a_part_that_starts_after_the_stop_does_nothing(kind: Kind, client
     assert not process.began
 
 
-async def test_an_endless_loop_does_not_spin_after_the_stop(client: AsyncClient) -> None:
+async def test_restarting_worker_in_loop_after_stop_raises_runtime_error(client: AsyncClient) -> None:
     async def endless() -> None:
         for _ in range(1_000):
             await client.queue("part").work(lambda _: raises())
@@ -235,7 +238,7 @@ def signal_handlers() -> Iterator[dict[int, Any]]:
 
 
 @for_parts(lambda kind: kind.is_main_loop)
-async def test_sigterm_stops_a_main_loop(kind: Kind, node: RestNode) -> None:
+async def test_sigterm_stops_main_loop_after_current_work(kind: Kind, node: RestNode) -> None:
     with signal_handlers() as handlers:
         async with running(kind, node, takes(1)) as process:
             handlers[signal.SIGTERM]()
@@ -244,7 +247,7 @@ async def test_sigterm_stops_a_main_loop(kind: Kind, node: RestNode) -> None:
 
 
 @for_parts(lambda kind: not kind.is_main_loop)
-async def test_other_loops_leave_sigterm_alone(kind: Kind, node: RestNode) -> None:
+async def test_views_and_watches_install_no_sigterm_handler(kind: Kind, node: RestNode) -> None:
     with signal_handlers() as handlers:
         async with running(kind, node, takes(1)):
             assert handlers[signal.SIGTERM] is signal.SIG_DFL
@@ -252,7 +255,7 @@ async def test_other_loops_leave_sigterm_alone(kind: Kind, node: RestNode) -> No
 
 @for_parts(lambda kind: not kind.is_main_loop)
 @pytest.mark.parametrize("begins_later", [False, True], ids=["running", "later"])
-async def test_other_loops_go_on_when_sigterm_stops_a_worker(
+async def test_views_and_watches_continue_when_sigterm_stops_worker(
     kind: Kind, node: RestNode, begins_later: bool
 ) -> None:
     with signal_handlers() as handlers:
@@ -269,7 +272,9 @@ async def test_other_loops_go_on_when_sigterm_stops_a_worker(
                 await waiting.has_begun(calls + 1)
 
 
-async def test_a_barrier_leaves_sigterm_alone(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_barrier_installs_no_sigterm_handler(
+    client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def party() -> None:
         async with client.barrier("b", 2) as barrier:
             await barrier.wait()
@@ -279,7 +284,9 @@ async def test_a_barrier_leaves_sigterm_alone(client: AsyncClient, monkeypatch: 
 
 
 @for_parts()
-async def test_the_work_may_close_its_own_client(kind: Kind, node: RestNode, client: AsyncClient) -> None:
+async def test_work_function_finishes_after_closing_its_own_client(
+    kind: Kind, node: RestNode, client: AsyncClient
+) -> None:
     async def behave() -> None:
         await asyncio.sleep(0.5)
         await process.client.close()
@@ -293,7 +300,7 @@ async def test_the_work_may_close_its_own_client(kind: Kind, node: RestNode, cli
 
 @for_parts(lambda kind: kind.has_grace)
 @pytest.mark.parametrize("cancels", [False, True], ids=["grace", "cancel"])
-async def test_work_that_is_cut_off_goes_to_the_next_process(
+async def test_cancelled_work_is_released_so_next_process_starts_promptly(
     kind: Kind, node: RestNode, client: AsyncClient, cancels: bool
 ) -> None:
     async with running(kind, node, takes(100), grace=2) as process:
@@ -335,7 +342,7 @@ async def exits() -> None:
 
 @for_parts(lambda kind: kind.calls_function)
 @pytest.mark.parametrize("behave", [raises, awaits_a_cancelled_task, has_a_failing_task_group, exits])
-async def test_an_error_is_logged_and_the_part_goes_on(
+async def test_work_function_error_is_logged_and_activity_continues(
     kind: Kind,
     node: RestNode,
     behave: Work,
@@ -346,11 +353,11 @@ async def test_an_error_is_logged_and_the_part_goes_on(
         patch.setattr("threading.main_thread", object)
         async with running(kind, node, behave) as process:
             await process.has_begun(2)
-    assert any(each.exc_info for each in caplog.records)
+    assert any(record.exc_info for record in caplog.records)
 
 
 @for_parts(lambda kind: kind.calls_function)
-async def test_the_delays_grow(kind: Kind, node: RestNode) -> None:
+async def test_failing_work_function_is_retried_with_exponential_backoff(kind: Kind, node: RestNode) -> None:
     async with running(kind, node, raises) as process:
         await process.has_begun(4)
     delays_s = [later - earlier for earlier, later in pairwise(process.began)]
@@ -358,14 +365,14 @@ async def test_the_delays_grow(kind: Kind, node: RestNode) -> None:
     assert all(later > 1.4 * earlier for earlier, later in pairwise(delays_s))
 
 
-def test_delays_have_jitter_and_a_ceiling() -> None:
+def test_backoff_has_jitter_and_is_capped_at_60_seconds() -> None:
     delays_s = {compute_backoff_s(10_000) for _ in range(5)}
     assert len(delays_s) > 1
-    assert all(45 <= each <= 60 for each in delays_s)
+    assert all(45 <= delay_s <= 60 for delay_s in delays_s)
 
 
 @for_parts(lambda kind: kind.calls_function)
-async def test_a_time_limit_cancels_the_function(
+async def test_time_limit_cancels_work_function_and_activity_continues(
     kind: Kind, node: RestNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(kind, node, takes(100), time_limit="2s") as process:
@@ -375,7 +382,7 @@ async def test_a_time_limit_cancels_the_function(
     assert "the time limit of 2 s is exceeded" in caplog.text
 
 
-# -- outages, and a second start -----------------------------------------------------------------------------
+# -- outages and restarts ------------------------------------------------------------------------------------
 
 
 async def outage(loop: MemoryLoop, node: RestNode, duration_s: float) -> None:
@@ -385,7 +392,7 @@ async def outage(loop: MemoryLoop, node: RestNode, duration_s: float) -> None:
 
 
 @for_parts()
-async def test_a_part_outlasts_an_outage(
+async def test_activity_resumes_after_outage_longer_than_ttl(
     kind: Kind, loop: MemoryLoop, node: RestNode, client: AsyncClient
 ) -> None:
     async with running(kind, node, takes(0)) as process:
@@ -397,7 +404,7 @@ async def test_a_part_outlasts_an_outage(
 
 @for_parts()
 @pytest.mark.parametrize("work_s", [0, 1, 100], ids=["idle", "finishes", "hangs"])
-async def test_a_stop_ends_in_time_during_an_outage(
+async def test_stop_during_outage_ends_within_grace_plus_release_timeout(
     kind: Kind, loop: MemoryLoop, node: RestNode, monkeypatch: pytest.MonkeyPatch, work_s: float
 ) -> None:
     monkeypatch.setitem(globals(), "TTL_S", 60)
@@ -417,9 +424,9 @@ async def test_a_stop_ends_in_time_during_an_outage(
     assert kind.run is queue_loop or process.task.exception() is None
 
 
-async def test_a_stop_limits_an_acknowledgement_that_has_begun(loop: MemoryLoop, node: RestNode) -> None:
-    async def patient_worker(own: AsyncClient, work: Work) -> None:
-        await own.queue("part", ttl=60).work(lambda _: work(), grace=5)
+async def test_shutdown_abandons_pending_job_ack_after_grace_period(loop: MemoryLoop, node: RestNode) -> None:
+    async def patient_worker(worker_client: AsyncClient, work: Work) -> None:
+        await worker_client.queue("part", ttl=60).work(lambda _: work(), grace=5)
 
     async with running(Kind(patient_worker, put_job), node, takes(0.5)) as process:
         loop.sockets.partition_counts[str(node.port)] += 1
@@ -436,7 +443,7 @@ async def works_again(kind: Kind, process: Process, client: AsyncClient) -> None
 
 
 @for_parts()
-async def test_a_part_outlasts_an_expired_token(
+async def test_activity_resumes_after_expired_token_is_renewed(
     kind: Kind, account: Account, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(kind, account.node, takes(0), account.client()) as process:
@@ -449,7 +456,7 @@ async def test_a_part_outlasts_an_expired_token(
 
 @for_parts()
 @pytest.mark.parametrize("for_s", [TTL_S / 2, 10 * TTL_S], ids=["briefly", "long"])
-async def test_a_part_outlasts_a_wrong_role(
+async def test_activity_reports_lost_permission_and_resumes_when_restored(
     kind: Kind, for_s: float, account: Account, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(kind, account.node, takes(0), account.client()) as process:
@@ -467,7 +474,9 @@ async def test_a_part_outlasts_a_wrong_role(
 
 @for_parts()
 @pytest.mark.parametrize("missing", ["everything", "read or watch"])
-async def test_a_refusal_at_the_start_is_an_error(kind: Kind, missing: str, account: Account) -> None:
+async def test_missing_permission_at_startup_raises_permission_denied(
+    kind: Kind, missing: str, account: Account
+) -> None:
     if missing == "everything" or kind.run is leader:
         await account.allow(prefix="elsewhere/")
     else:
@@ -480,7 +489,7 @@ async def test_a_refusal_at_the_start_is_an_error(kind: Kind, missing: str, acco
 
 @pytest.mark.deep
 @for_parts()
-async def test_a_part_follows_when_all_members_are_replaced(kind: Kind, tmp_path: Path) -> None:
+async def test_activity_continues_after_all_members_are_replaced(kind: Kind, tmp_path: Path) -> None:
     async with harness.running(tmp_path, size=1) as cluster:
         (old,) = cluster.nodes
         async with running(kind, old, takes(0), AsyncClient(old.url)) as process:
@@ -496,7 +505,9 @@ async def test_a_part_follows_when_all_members_are_replaced(kind: Kind, tmp_path
 
 @pytest.mark.deep
 @for_parts()
-async def test_nothing_grows(kind: Kind, node: RestNode, client: AsyncClient) -> None:
+async def test_repeated_work_does_not_leak_client_objects(
+    kind: Kind, node: RestNode, client: AsyncClient
+) -> None:
     sizes = []
     calls = 20
     async with running(kind, node, takes(0)) as process:
@@ -513,7 +524,9 @@ async def test_nothing_grows(kind: Kind, node: RestNode, client: AsyncClient) ->
     assert min(later - earlier for earlier, later in pairwise(sizes)) < calls / 2
 
 
-async def test_a_waiter_queues_again(loop: MemoryLoop, node: RestNode, client: AsyncClient) -> None:
+async def test_lock_waiter_acquires_lock_after_outage_longer_than_its_ttl(
+    loop: MemoryLoop, node: RestNode, client: AsyncClient
+) -> None:
     async with client.lock("l", ttl=60):
         waiting = asyncio.create_task((waiter := client.lock("l", ttl=TTL_S)).acquire())
         await asyncio.sleep(1)
@@ -524,7 +537,7 @@ async def test_a_waiter_queues_again(loop: MemoryLoop, node: RestNode, client: A
 
 
 @for_parts()
-async def test_an_application_starts_twice(kind: Kind, node: RestNode) -> None:
+async def test_activity_runs_again_on_reopened_client(kind: Kind, node: RestNode) -> None:
     client = AsyncClient(node.url, learn=False)
     for _ in range(2):
         async with running(kind, node, takes(0.5), client) as process:
@@ -536,19 +549,23 @@ async def test_an_application_starts_twice(kind: Kind, node: RestNode) -> None:
 
 
 async def attempts(client: AsyncClient) -> list[tuple[int, str]]:
-    """At the first instant of the schedule."""
+    """Return the attempt number and status of each run for the schedule's first due time."""
     runs = (await client.schedule_runs("part"))[::-1]
     return [(run.attempt, run.status) for run in runs if run.due == runs[0].due]
 
 
-async def test_a_run_that_fails_is_given_up(node: RestNode, client: AsyncClient) -> None:
+async def test_failing_scheduled_run_is_abandoned_after_max_attempts(
+    node: RestNode, client: AsyncClient
+) -> None:
     async with running(Kind(schedule), node, raises, max_attempts=2) as process:
         await process.has_begun(3)
     assert await attempts(client) == [(1, "failed"), (2, "failed")]
     assert "the feed is down" in (await client.schedule_runs("part"))[-1].error
 
 
-async def test_a_run_that_kills_its_process_is_given_up(node: RestNode, client: AsyncClient) -> None:
+async def test_scheduled_run_that_loses_lease_is_abandoned_after_max_attempts(
+    node: RestNode, client: AsyncClient
+) -> None:
     async def dies() -> None:
         await client.revoke((await client.leader("schedules/{part}/leader")).lease)
         await asyncio.sleep(100)
@@ -558,18 +575,20 @@ async def test_a_run_that_kills_its_process_is_given_up(node: RestNode, client: 
     assert await attempts(client) == [(1, "interrupted"), (2, "interrupted")]
 
 
-async def test_no_stop_uses_up_an_attempt_of_a_run(node: RestNode, client: AsyncClient) -> None:
+async def test_scheduled_run_interrupted_by_shutdown_consumes_no_attempt(
+    node: RestNode, client: AsyncClient
+) -> None:
     for duration_s in (100, 100, 0):
         async with running(Kind(schedule), node, takes(duration_s), max_attempts=1, grace=0.5):
             pass
     assert await attempts(client) == [(1, "interrupted"), (1, "interrupted"), (1, "succeeded")]
 
 
-async def test_a_leader_is_told_of_a_stop_or_else_cancelled(client: AsyncClient) -> None:
-    told = []
+async def test_stop_notifies_leader_function_with_stop_event_and_cancels_others(client: AsyncClient) -> None:
+    notified = []
 
     async def listens(leadership: object, stop: asyncio.Event) -> None:
-        told.append(await stop.wait())
+        notified.append(await stop.wait())
 
     both = asyncio.gather(
         client.run_as_leader("a", listens), client.run_as_leader("b", lambda _: asyncio.sleep(100))
@@ -577,10 +596,10 @@ async def test_a_leader_is_told_of_a_stop_or_else_cancelled(client: AsyncClient)
     await asyncio.sleep(1)
     client.stop()
     await asyncio.wait_for(both, 0.5)
-    assert told == [True]
+    assert notified == [True]
 
 
-async def test_the_last_change_loses_all_partitions(client: AsyncClient) -> None:
+async def test_final_change_after_stop_reports_all_partitions_as_lost(client: AsyncClient) -> None:
     lost = []
     async with client.partitions("part", 2) as partitions:
         async for change in partitions.changes():
@@ -590,7 +609,7 @@ async def test_the_last_change_loses_all_partitions(client: AsyncClient) -> None
     assert lost == [(set(), 2), ({0, 1}, 2)]
 
 
-async def test_views_and_watches_serve_the_current_work_after_a_stop(
+async def test_current_work_can_open_views_and_watches_after_stop(
     node: RestNode, client: AsyncClient
 ) -> None:
     async def behave() -> None:
@@ -604,7 +623,7 @@ async def test_views_and_watches_serve_the_current_work_after_a_stop(
     assert process.finished == 1
 
 
-async def test_a_loop_that_was_left_does_not_delay_closing(client: AsyncClient) -> None:
+async def test_abandoned_watch_loop_does_not_prevent_client_close(client: AsyncClient) -> None:
     await put_input(client)
     async for _ in client.watch("input", from_revision=1):
         break
@@ -613,7 +632,7 @@ async def test_a_loop_that_was_left_does_not_delay_closing(client: AsyncClient) 
         await client.get("input")
 
 
-async def test_a_job_that_exits_the_program_uses_an_attempt(client: AsyncClient) -> None:
+async def test_job_that_raises_system_exit_consumes_attempt(client: AsyncClient) -> None:
     queue = client.queue("part", backoff=0)
     await put_job(client)
     with pytest.raises(SystemExit):
@@ -622,7 +641,9 @@ async def test_a_job_that_exits_the_program_uses_an_attempt(client: AsyncClient)
         assert job.attempt == 2
 
 
-async def test_a_run_that_fails_during_a_stop_uses_no_attempt(node: RestNode, client: AsyncClient) -> None:
+async def test_scheduled_run_that_fails_during_shutdown_consumes_no_attempt(
+    node: RestNode, client: AsyncClient
+) -> None:
     async def fails_soon() -> None:
         await asyncio.sleep(1)
         await raises()
@@ -633,11 +654,11 @@ async def test_a_run_that_fails_during_a_stop_uses_no_attempt(node: RestNode, cl
     assert await attempts(client) == [(1, "failed"), (1, "succeeded")]
 
 
-async def test_a_job_is_done_once_if_its_lease_outlasts_an_outage(
+async def test_job_runs_once_if_outage_is_shorter_than_its_lease(
     loop: MemoryLoop, node: RestNode, client: AsyncClient
 ) -> None:
-    async def patient_worker(own: AsyncClient, work: Work) -> None:
-        await own.queue("part", ttl=30).work(lambda _: work())
+    async def patient_worker(worker_client: AsyncClient, work: Work) -> None:
+        await worker_client.queue("part", ttl=30).work(lambda _: work())
 
     async with running(Kind(patient_worker, put_job), node, takes(0.5)) as process:
         loop.sockets.reset_connections(loop)  # or an open connection would deliver the first request later
@@ -647,7 +668,7 @@ async def test_a_job_is_done_once_if_its_lease_outlasts_an_outage(
     assert await client.queue("part").get(wait=0) is None
 
 
-async def test_the_revision_of_a_watch_counts_a_transaction_with_its_last_change(client: AsyncClient) -> None:
+async def test_watch_revision_advances_only_at_last_event_of_transaction(client: AsyncClient) -> None:
     async with client.watch(prefix="k") as watch:
         first = await client.txn().then(Put("k1", "v"), Put("k2", "v")).commit()
         await client.txn().then(Put("k3", "v"), Put("k4", "v")).commit()

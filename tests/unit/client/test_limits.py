@@ -1,4 +1,4 @@
-"""A client limits its requests in progress, and no call waits behind calls that wait."""
+"""Tests for the client's limits on concurrent requests, which are separate for each class of request."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from raftkv.client.http.limits import MAX_LONG_POLLS, MAX_REQUESTS_PER_ENDPOINT
 from tests.support.client.stub import HANGS, Answer, Stub
 
 ANYTHING = Answer({"key": "k", "revision": 7, "version": 1, "created": True, "lease": 1, "ttl_ms": 1000})
-LARGE = bytes(20_000)  # Such values share no request.
+LARGE = bytes(20_000)  # Too large to be batched.
 MANY = 100
 
 
 @asynccontextmanager
 async def running(calls: Iterable[Awaitable[object]]) -> AsyncIterator[list[asyncio.Future[object]]]:
-    tasks = [asyncio.ensure_future(each) for each in calls]
+    tasks = [asyncio.ensure_future(call) for call in calls]
     await asyncio.sleep(0.5)
     try:
         yield tasks
@@ -33,7 +33,7 @@ def now_s() -> float:
     return asyncio.get_running_loop().time()
 
 
-async def test_a_node_that_hangs_gets_few_requests_and_holds_up_no_other_node() -> None:
+async def test_requests_to_hung_node_are_capped_and_fail_over_to_healthy_node() -> None:
     async with (
         Stub([HANGS]) as hanging,
         Stub([ANYTHING]) as healthy,
@@ -45,7 +45,7 @@ async def test_a_node_that_hangs_gets_few_requests_and_holds_up_no_other_node() 
         assert len(healthy.requests) == MANY
 
 
-async def test_a_write_that_never_gets_its_turn_is_not_applied_and_leaves_no_trace() -> None:
+async def test_write_that_times_out_in_wait_queue_is_not_applied_and_leaks_no_permit() -> None:
     limit = MAX_REQUESTS_PER_ENDPOINT["ordinary"]
     async with Stub([*[HANGS] * limit, ANYTHING]) as node, AsyncClient(node.url, learn=False) as client:
         async with running(client.put("k", LARGE, timeout=100) for _ in range(limit)):
@@ -56,7 +56,7 @@ async def test_a_write_that_never_gets_its_turn_is_not_applied_and_leaves_no_tra
         await client.put("k", LARGE)
 
 
-async def test_a_renewal_does_not_wait_behind_ordinary_calls() -> None:
+async def test_lease_renewal_is_not_blocked_by_ordinary_requests() -> None:
     script = [*[HANGS] * MAX_REQUESTS_PER_ENDPOINT["ordinary"], ANYTHING]
     async with (
         Stub(script) as node,
@@ -83,7 +83,7 @@ async def test_a_renewal_does_not_wait_behind_ordinary_calls() -> None:
         ),
     ],
 )
-async def test_no_call_waits_behind_calls_that_wait(
+async def test_long_waiting_requests_are_capped_and_do_not_block_writes_or_renewals(
     call: Callable[[AsyncClient], Awaitable[object]], limit: int
 ) -> None:
     async with (
@@ -96,7 +96,7 @@ async def test_no_call_waits_behind_calls_that_wait(
         await client.keep_alive(1, timeout=0.2)
 
 
-async def test_watches_keep_no_call_waiting(client: AsyncClient) -> None:
+async def test_open_watches_do_not_block_writes(client: AsyncClient) -> None:
     async def first_change() -> object:
         async with client.watch(prefix="k") as changes:
             return await anext(aiter(changes))
@@ -106,7 +106,7 @@ async def test_watches_keep_no_call_waiting(client: AsyncClient) -> None:
         await asyncio.gather(*watches)
 
 
-async def test_calls_beyond_the_long_polls_still_notice_their_change(client: AsyncClient) -> None:
+async def test_polls_beyond_long_poll_limit_still_detect_changes(client: AsyncClient) -> None:
     since = (await client.put("other", "v")).revision
     async with running(client.poll(f"k{n}", since=since, wait=60) for n in range(MANY)) as waits:
         for number, latest_s in ((MANY - 1, 1.1), (MAX_LONG_POLLS - 1, 0.1)):
@@ -114,17 +114,17 @@ async def test_calls_beyond_the_long_polls_still_notice_their_change(client: Asy
             assert await asyncio.wait_for(waits[number], latest_s) is not None
 
 
-async def test_a_lock_passes_through_many_tasks_without_pauses(client: AsyncClient) -> None:
-    async def take_turn() -> None:
+async def test_lock_is_handed_through_100_waiters_within_one_second(client: AsyncClient) -> None:
+    async def acquire_and_release() -> None:
         async with client.lock("l"):
             pass
 
     lock = client.lock("l")
     await lock.acquire()
-    async with running(take_turn() for _ in range(MANY)) as turns:
+    async with running(acquire_and_release() for _ in range(MANY)) as waiters:
         async with asyncio.timeout(0.2), client.lock("free"):
             pass
         began_s = now_s()
         await lock.release()
-        await asyncio.gather(*turns)
+        await asyncio.gather(*waiters)
         assert now_s() - began_s < 1

@@ -1,4 +1,4 @@
-"""``import raftkv`` offers every name that programs need."""
+"""Tests for the names that ``raftkv`` and ``raftkv.testing`` export."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from raftkv.errors import RaftkvError
 
 
 @pytest.mark.parametrize("package", [raftkv, raftkv.testing])
-def test_every_name_is_there(package: ModuleType) -> None:
+def test_every_exported_name_resolves_and_is_listed_by_dir(package: ModuleType) -> None:
     for name in package.__all__:
         assert getattr(package, name).__name__ == name
         assert name in dir(package)
     assert not hasattr(package, "Nothing")
 
 
-def test_every_error_of_the_server_is_offered() -> None:
-    names = {each.__name__ for each in RaftkvError.__subclasses__() if each.__module__ == "raftkv.errors"}
+def test_server_error_classes_are_exported() -> None:
+    names = {cls.__name__ for cls in RaftkvError.__subclasses__() if cls.__module__ == "raftkv.errors"}
     assert names <= set(raftkv.__all__)

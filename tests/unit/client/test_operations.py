@@ -1,4 +1,4 @@
-"""Operations and conditions of transactions, and the encoding of keys."""
+"""Tests for transaction operations and conditions, and for key and value encoding."""
 
 from __future__ import annotations
 
@@ -43,29 +43,29 @@ ONE = {"key": "k"}
 
 
 @given(st.binary())
-def test_keys_come_back_as_they_went(key: bytes) -> None:
+def test_any_binary_key_survives_encoding_round_trip(key: bytes) -> None:
     assert encode_key(decode_key(key)) == key
     assert decode_bytes_field(encode_bytes_field("key", key), "key") == key
 
 
 @pytest.mark.parametrize("key", [{"a": 1}, [1, 2]])
-def test_a_key_is_never_json(key: Any) -> None:
+def test_dict_or_list_is_rejected_as_key(key: Any) -> None:
     with pytest.raises(TypeError, match="text or bytes"):
         encode_key(key)
 
 
-def test_a_value_is_never_invalid_json() -> None:
+def test_json_value_containing_nan_is_rejected() -> None:
     with pytest.raises(ValueError, match="not JSON compliant"):
         encode_value([float("nan")])
 
 
-def test_only_what_a_path_may_hold_stays_as_it_is() -> None:
+def test_key_path_percent_encodes_unsafe_bytes_but_not_slashes() -> None:
     assert build_key_path("a/b c?#%ä".encode()) == "/v1/kv/a/b%20c%3F%23%25%C3%A4"
     assert build_key_path(b"\xff.") == "/v1/kv/%FF."
 
 
 @pytest.mark.parametrize("value", [5, True, 1.5, None, {1, 2}, (1, 2)])
-def test_a_value_is_not_made_of_what_is_neither_text_nor_bytes(value: Any) -> None:
+def test_unsupported_types_are_rejected_as_keys_and_values(value: Any) -> None:
     """``bytes(5)`` is five NUL bytes."""
     with pytest.raises(TypeError, match="text or bytes"):
         encode_value(value)
@@ -73,13 +73,13 @@ def test_a_value_is_not_made_of_what_is_neither_text_nor_bytes(value: Any) -> No
         encode_key(value)
 
 
-def test_what_holds_bytes_is_a_value() -> None:
-    assert [encode_value(each) for each in ("ä", b"\xff", bytearray(b"a"), memoryview(b"b"))] == [
+def test_text_and_bytes_like_values_are_encoded_as_bytes() -> None:
+    assert [encode_value(value) for value in ("ä", b"\xff", bytearray(b"a"), memoryview(b"b"))] == [
         "ä".encode(), b"\xff", b"a", b"b"
     ]  # fmt: skip
 
 
-def test_a_duration_is_at_least_a_millisecond() -> None:
+def test_duration_is_encoded_in_ms_and_rejected_below_1_ms() -> None:
     assert encode_duration(1.5) == "1500ms"
     with pytest.raises(ValueError, match="at least 1 ms"):
         encode_duration(0.0001)
@@ -105,7 +105,7 @@ def test_a_duration_is_at_least_a_millisecond() -> None:
         (Increment("k", -2), {"increment": {**ONE, "by": -2}}),
     ],
 )
-def test_operations_are_written_as_the_api_takes_them(operation: Operation, document: Any) -> None:
+def test_operations_serialize_to_rest_api_json(operation: Operation, document: Any) -> None:
     assert operation.document() == document
 
 
@@ -125,11 +125,11 @@ def test_operations_are_written_as_the_api_takes_them(operation: Operation, docu
         (absent("k"), {**ONE, "target": "exists", "op": "==", "value": False}),
     ],
 )
-def test_compares_are_written_as_the_api_takes_them(compare: Compare, document: Any) -> None:
+def test_comparisons_serialize_to_rest_api_json(compare: Compare, document: Any) -> None:
     assert compare.document() == document
 
 
-def test_mistakes_are_noticed_where_they_are_made() -> None:
+def test_invalid_comparisons_and_ranges_raise_on_client_side() -> None:
     with pytest.raises(TypeError, match="can't be used with 'and'"):
         bool(Value("k") == "v")
     with pytest.raises(TypeError, match="compared with a number"):
@@ -144,7 +144,7 @@ def test_mistakes_are_noticed_where_they_are_made() -> None:
         AsyncClient("http://127.0.0.1:1").txn().when(True)  # type: ignore[arg-type]
 
 
-def test_a_transaction_is_gathered_bit_by_bit_and_may_be_part_of_another() -> None:
+def test_transaction_builder_accumulates_conditions_and_can_be_nested() -> None:
     client = AsyncClient("http://127.0.0.1:1")
     inner = client.txn().when(exists("a")).when(absent("b")).then(Get("a")).otherwise(Get("b"))
     outer = client.txn().then(inner.txn).txn.fields()
@@ -159,7 +159,7 @@ def test_a_transaction_is_gathered_bit_by_bit_and_may_be_part_of_another() -> No
     ]
 
 
-def test_what_is_no_operation_is_named() -> None:
+def test_invalid_operation_raises_type_error_showing_its_value() -> None:
     with Client("http://127.0.0.1:1") as client:
         for use in (
             lambda wrong: client.txn().then(wrong),
@@ -171,8 +171,8 @@ def test_what_is_no_operation_is_named() -> None:
                 use(("put", "k", "v"))  # type: ignore[no-untyped-call]
 
 
-def test_a_mistaken_condition_does_not_make_a_write_unconditional() -> None:
-    """As in ``if_revision=exists and revision``. The node rejects it."""
+def test_if_revision_false_is_sent_instead_of_dropped() -> None:
+    """``if_revision=exists and revision`` must not make a write unconditional. The node rejects False."""
     for request in (
         requests.build_put_request("k", b"", if_revision=False),
         requests.build_delete_request("k", if_revision=False),
@@ -180,7 +180,7 @@ def test_a_mistaken_condition_does_not_make_a_write_unconditional() -> None:
         assert request.query == (("if_revision", "False"),)
 
 
-def test_common_mistakes_are_explained() -> None:
+def test_non_json_value_and_sync_with_on_async_client_raise_clear_errors() -> None:
     with pytest.raises(ValueError, match="'config' is not JSON"):
         Item("config", b"", 1, 1, 1).json()
     with pytest.raises(TypeError, match="async with"), AsyncClient():  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""Responses of other servers and broken connections: where a call goes on, and which outcome it reports."""
+"""Tests for failover and reported write outcomes after non-node responses and broken connections."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NOBODY = "http://127.0.0.1:1"  # nobody listens there
 
 @pytest.mark.parametrize("status", STATUSES)
 @pytest.mark.parametrize("kind", ["write", "read", "download", "watch"])
-async def test_a_call_goes_on_at_the_next_node(kind: str, status: int) -> None:
+async def test_call_fails_over_to_next_endpoint_after_non_node_response(kind: str, status: int) -> None:
     async with (
         Stub([foreign(status)]) as other,
         Stub([EVENT if kind == "watch" else PUT]) as node,
@@ -36,14 +36,16 @@ async def test_a_call_goes_on_at_the_next_node(kind: str, status: int) -> None:
         elif kind == "read":
             assert (await client._executor.call(Request("GET", "/v1/kv/k", not_found_ok=True))).status == 201
         elif kind == "download":
-            assert b"revision" in b"".join([piece async for piece in client.backup()])
+            assert b"revision" in b"".join([chunk async for chunk in client.backup()])
         else:
             assert (await anext(stream_events(client._executor, "the watch", "/v1/watch"))).id == "1"
         assert (len(other.requests), len(node.requests)) == (1, 1)
 
 
 @pytest.mark.parametrize("status", [200, 403, 404, 502])
-async def test_a_write_without_a_key_is_not_repeated_but_the_next_one_goes_elsewhere(status: int) -> None:
+async def test_non_idempotent_write_raises_on_non_node_response_and_next_write_fails_over(
+    status: int,
+) -> None:
     async with (
         Stub([foreign(status)]) as other,
         Stub([PUT]) as node,
@@ -59,7 +61,7 @@ async def test_a_write_without_a_key_is_not_repeated_but_the_next_one_goes_elsew
 
 
 @pytest.mark.parametrize(("others", "checks"), [([], 0), ([NOBODY], 1)])
-async def test_writes_without_a_key_check_for_a_node_once_if_there_is_a_choice(
+async def test_non_idempotent_writes_probe_node_once_only_with_multiple_endpoints(
     others: list[str], checks: int
 ) -> None:
     async with Stub([PUT]) as node, AsyncClient([node.url, *others], idempotent=False, learn=False) as client:
@@ -69,7 +71,7 @@ async def test_writes_without_a_key_check_for_a_node_once_if_there_is_a_choice(
 
 
 @pytest.mark.parametrize("status", [407, 413, 429])
-async def test_a_write_without_a_key_is_repeated_if_it_was_turned_away(status: int) -> None:
+async def test_non_idempotent_write_is_retried_after_definite_proxy_rejection(status: int) -> None:
     async with (
         Stub([foreign(status)]) as other,
         Stub([PUT]) as node,
@@ -88,7 +90,9 @@ async def test_a_write_without_a_key_is_repeated_if_it_was_turned_away(status: i
     ],
     ids=["wrong endpoints", "a proxy without nodes", "a node was there", "too large for a proxy"],
 )
-async def test_a_call_only_waits_if_that_may_help(steps: list[Step], gives_up_early: bool) -> None:
+async def test_non_node_response_fails_early_unless_possibly_transient(
+    steps: list[Step], gives_up_early: bool
+) -> None:
     time = asyncio.get_running_loop().time
     async with Stub(list(steps)) as other, AsyncClient(other.url, timeout=10, learn=False) as client:
         for _ in steps[1:]:
@@ -99,7 +103,7 @@ async def test_a_call_only_waits_if_that_may_help(steps: list[Step], gives_up_ea
         assert (time() - began_s < 5) == gives_up_early
 
 
-async def test_the_error_says_what_the_other_server_and_the_nodes_have_answered() -> None:
+async def test_write_error_includes_non_node_status_while_read_error_leads_with_node_error() -> None:
     async with (
         Stub([foreign(404)]) as other,
         Stub([problem(503, "no_quorum")]) as node,
@@ -111,15 +115,15 @@ async def test_the_error_says_what_the_other_server_and_the_nodes_have_answered(
             await client.get("k")
 
 
-async def test_a_connection_to_another_server_is_not_kept() -> None:
-    """Behind a TCP load balancer, it would never reach a node."""
+async def test_retry_after_non_node_response_sends_connection_close() -> None:
+    """Behind a TCP load balancer, a reused connection would never reach a node."""
     async with Stub([foreign(404), PUT]) as balancer, AsyncClient(balancer.url, learn=False) as client:
         await client.put("k", "v")
         await client.put("k", "v")
-        assert [each.headers.get("Connection") for each in balancer.requests] == [None, "close", None]
+        assert [request.headers.get("Connection") for request in balancer.requests] == [None, "close", None]
 
 
-async def test_members_are_not_learned_from_another_server() -> None:
+async def test_members_are_not_discovered_from_non_node_server() -> None:
     async with (
         Stub([foreign(200)], members=[NOBODY], is_node=False) as other,
         Stub([PUT]) as node,
@@ -131,7 +135,7 @@ async def test_members_are_not_learned_from_another_server() -> None:
         assert client.endpoints[2] == node.members[0]
 
 
-async def test_another_server_is_not_healthy() -> None:
+async def test_health_check_fails_for_non_node_server() -> None:
     async with Stub([foreign(200)]) as other, AsyncClient(other.url) as client:
         assert not (await client.nodes.health(other.url)).ok
 
@@ -139,7 +143,7 @@ async def test_another_server_is_not_healthy() -> None:
 # -- attempts that may have been applied ---------------------------------------------------------------------
 
 
-async def test_a_write_on_an_idle_connection_may_have_been_applied() -> None:
+async def test_write_lost_on_reused_connection_has_unknown_outcome() -> None:
     async with (
         Stub([PUT, LOST, problem(503, "no_quorum")]) as balancer,
         AsyncClient(balancer.url, timeout=1, learn=False) as client,
@@ -150,7 +154,7 @@ async def test_a_write_on_an_idle_connection_may_have_been_applied() -> None:
         assert caught.value.outcome == Outcome.UNKNOWN
 
 
-async def test_a_closed_idle_connection_is_no_reason_to_leave_a_node() -> None:
+async def test_write_lost_on_reused_connection_is_retried_on_same_node() -> None:
     async with (
         Stub([PUT, LOST, PUT]) as one,
         Stub([PUT]) as two,
@@ -171,7 +175,9 @@ async def test_a_closed_idle_connection_is_no_reason_to_leave_a_node() -> None:
         (problem(404, "not_found"), Outcome.UNKNOWN),
     ],
 )
-async def test_only_a_recorded_result_holds_for_an_earlier_attempt(refusal: Answer, outcome: Outcome) -> None:
+async def test_outcome_after_lost_response_is_unknown_unless_retry_gets_recorded_result(
+    refusal: Answer, outcome: Outcome
+) -> None:
     """The other errors may come from a node with another limit, or of an earlier release."""
     async with Stub([LOST, refusal]) as node, AsyncClient(node.url) as client:
         with pytest.raises(RaftkvError) as caught:
@@ -179,14 +185,14 @@ async def test_only_a_recorded_result_holds_for_an_earlier_attempt(refusal: Answ
         assert caught.value.outcome == outcome
 
 
-async def test_a_change_without_a_key_may_be_refused_because_it_was_applied() -> None:
+async def test_group_removal_rejected_after_lost_response_has_unknown_outcome() -> None:
     async with Stub([LOST, problem(409, "change_refused")]) as node, AsyncClient(node.url) as client:
         with pytest.raises(RaftkvError) as caught:
             await client.shards.remove_group("g2")
         assert caught.value.outcome == Outcome.UNKNOWN
 
 
-async def test_deleted_pages_count_for_the_outcome() -> None:
+async def test_partially_completed_delete_prefix_has_unknown_outcome() -> None:
     page = Answer({"deleted": 3, "revision": 7, "more": True})
     async with Stub([page, problem(403, "permission_denied")]) as node, AsyncClient(node.url) as client:
         with pytest.raises(RaftkvError, match="first 3 keys were deleted") as caught:
@@ -194,7 +200,7 @@ async def test_deleted_pages_count_for_the_outcome() -> None:
         assert caught.value.outcome == Outcome.UNKNOWN
 
 
-async def test_an_imported_account_may_exist_only_after_a_lost_response() -> None:
+async def test_account_import_ignores_already_exists_only_after_lost_response() -> None:
     exists = Answer({"code": 9, "message": "etcdserver: user name already exists"}, 400)
     async with Stub([LOST, exists]) as node, AsyncClient(node.url) as client:
         await client.imports.change_account("user/add", b"{}")
@@ -202,7 +208,7 @@ async def test_an_imported_account_may_exist_only_after_a_lost_response() -> Non
             await client.imports.change_account("user/add", b"{}")
 
 
-async def test_a_wait_for_a_lock_remembers_a_request_that_may_have_got_it() -> None:
+async def test_failed_lock_acquire_has_unknown_outcome_after_lost_response() -> None:
     steps: list[Step] = [PUT, LOST, problem(503, "no_quorum")]
     async with Stub(steps, cluster="a") as node, AsyncClient(node.url, timeout=1) as client:
         await client.put("k", "v")

@@ -1,5 +1,6 @@
-"""Partitions with many workers, in virtual time. Each worker has its own node, which can be cut off, over the
-same store.
+"""Tests for the partitions recipe with many workers, in virtual time.
+
+All workers share one store. Each has its own node, so that it can be disconnected separately.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ CLUSTER_TIME = 0.99  # a bit slow, so that rounding ends no lease early
 
 
 class Store(FakeService):
-    """Its leases expire as time passes."""
+    """A store whose leases expire in virtual time."""
 
     async def propose(self, command: bytes, deadline: float = inf) -> Any:
         self.time_ms = int(asyncio.get_running_loop().time() * 1000 * CLUSTER_TIME)
@@ -43,9 +44,9 @@ class Worker:
 
     def __init__(self, crew: Crew, count: int) -> None:
         self.gained = 0  # partitions, in total
-        self.can_finish = True  # the work on partitions when it was told that they are lost
+        self.can_finish = True  # whether it still owned the lost partitions when notified
         self.slow_ms = 0.0  # how long it takes to finish the work on lost partitions
-        self.patience_s: float | None = None  # after which it interrupts a step
+        self.patience_s: float | None = None  # timeout of each changed() call
         self.stall_s: float | None = None
         self._crew = crew
         self._count = count
@@ -71,9 +72,9 @@ class Worker:
         await self._server.close(0.0)
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Work until cancelled."""
         while True:
-            with suppress(Unreachable):  # when it joined
+            with suppress(Unreachable):  # raised while joining
                 await self._work()
 
     async def _work(self) -> None:
@@ -105,7 +106,7 @@ class Crew:
 
     @asynccontextmanager
     async def client(self) -> AsyncIterator[AsyncClient]:
-        """Of another process."""
+        """Yield a client that belongs to no running worker."""
         other = Worker(self, COUNT)
         await other.connect()
         async with AsyncClient(other.url, learn=False) as client:
@@ -125,12 +126,12 @@ class Crew:
         await worker.cut_off()
 
     async def kill(self, worker: Worker) -> None:
-        """It releases nothing."""
+        """Stop a worker without letting it release its partitions."""
         await worker.cut_off()
         await self.leave(worker)
 
     def look(self) -> None:
-        owned = [each for worker in self.tasks for each in worker.owned.items()]
+        owned = [ownership for worker in self.tasks for ownership in worker.owned.items()]
         if len(dict(owned)) < len(owned):
             self.violations.append(f"a partition has two owners: {sorted(owned)}")
         for partition, token in owned:
@@ -153,7 +154,7 @@ class Crew:
 
 @asynccontextmanager
 async def working(workers: int) -> AsyncIterator[Crew]:
-    """A crew that has divided the partitions."""
+    """Start workers, and yield them once the partitions are balanced."""
     crew = Crew()
     watching = asyncio.create_task(crew.watch())
     try:
@@ -173,7 +174,7 @@ def gained(crew: Crew) -> int:
     return sum(worker.gained for worker in crew.tasks)
 
 
-async def test_few_partitions_move_when_a_worker_joins_leaves_or_dies() -> None:
+async def test_minimal_number_of_partitions_moves_when_worker_joins_leaves_or_dies() -> None:
     async with working(4) as crew:
         before = gained(crew)
         new = await crew.join()
@@ -189,12 +190,13 @@ async def test_few_partitions_move_when_a_worker_joins_leaves_or_dies() -> None:
         assert gained(crew) - before == 4
 
 
-async def test_a_stalled_worker_loses_its_partitions_until_its_loop_continues(
+async def test_stalled_worker_loses_partitions_until_its_loop_resumes(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with working(0) as crew:
         hung = await crew.join()
-        hung.stall_s, hung.slow_ms = TTL_S, 6 * TTL_S * 1000
+        hung.stall_s = TTL_S
+        hung.slow_ms = 6 * TTL_S * 1000
         await until(crew.is_even)
         tokens = hung.owned
         await advance(3 * TTL_S * 1000)  # waiting for a change is no stall
@@ -208,12 +210,12 @@ async def test_a_stalled_worker_loses_its_partitions_until_its_loop_continues(
         await until(crew.is_even)
 
 
-def test_a_stall_timeout_of_zero_is_refused() -> None:
+def test_zero_stall_timeout_is_rejected() -> None:
     with pytest.raises(ValueError, match="stall_timeout"):
         AsyncClient("http://127.0.0.1:1").partitions("jobs", COUNT, stall_timeout=0)
 
 
-async def test_a_partition_moves_when_the_loop_of_its_owner_continues() -> None:
+async def test_partitions_move_only_after_owner_finishes_handling_loss() -> None:
     async with working(1) as crew:
         (slow,) = crew.tasks
         slow.slow_ms = 10 * TTL_S * 1000
@@ -223,19 +225,19 @@ async def test_a_partition_moves_when_the_loop_of_its_owner_continues() -> None:
         await until(crew.is_even)
 
 
-async def test_a_worker_that_is_cut_off_stops_before_others_take_over_and_returns() -> None:
+async def test_disconnected_worker_drops_partitions_before_takeover_and_rejoins() -> None:
     async with working(2) as crew:
-        lonely, other = crew.tasks
-        await lonely.cut_off()
-        await until(lambda: not lonely.owned)
-        assert lonely.can_finish
+        isolated, other = crew.tasks
+        await isolated.cut_off()
+        await until(lambda: not isolated.owned)
+        assert isolated.can_finish
         assert len(other.owned) == COUNT // 2
         await until(lambda: len(other.owned) == COUNT)
-        await lonely.connect()
+        await isolated.connect()
         await until(crew.is_even)
 
 
-async def test_a_worker_whose_registration_is_deleted_joins_again() -> None:
+async def test_worker_rejoins_after_its_registration_is_deleted() -> None:
     async with working(2) as crew:
         async with crew.client() as client:
             table = await client.partition_table("jobs")
@@ -244,7 +246,7 @@ async def test_a_worker_whose_registration_is_deleted_joins_again() -> None:
 
 
 @pytest.mark.parametrize("seed", range(scaled(3)))
-async def test_no_partition_has_two_owners_whatever_happens(seed: int) -> None:
+async def test_no_partition_has_two_owners_under_random_faults(seed: int) -> None:
     rng = Random(seed)
     async with working(3) as crew:
         for _ in range(12):
@@ -268,7 +270,7 @@ async def test_no_partition_has_two_owners_whatever_happens(seed: int) -> None:
         await until(crew.is_even)
 
 
-async def test_all_workers_use_the_same_number() -> None:
+async def test_different_partition_count_is_rejected_until_all_workers_leave() -> None:
     async with working(1) as crew:
         other = await crew.join(COUNT + 1)
         with pytest.raises(BadRequest, match="divided into 16 partitions, not 17"):
@@ -281,7 +283,7 @@ async def test_all_workers_use_the_same_number() -> None:
 
 
 @pytest.mark.parametrize("counts", [(6, 6, 6), (24, 24, 24), (6, 24, 6, 24)])
-async def test_workers_that_start_together_can_change_the_number(counts: tuple[int, ...]) -> None:
+async def test_concurrently_starting_workers_agree_on_new_partition_count(counts: tuple[int, ...]) -> None:
     async with working(1) as crew:
         await crew.leave(*crew.tasks)
         workers = await asyncio.gather(*map(crew.join, counts))
@@ -296,7 +298,7 @@ async def test_workers_that_start_together_can_change_the_number(counts: tuple[i
         await until(lambda: all(len(worker.owned) == share for worker in crew.tasks))
 
 
-async def test_nothing_moves_during_a_round() -> None:
+async def test_partitions_do_not_move_during_round() -> None:
     async with (
         working(0) as crew,
         crew.client() as client,
@@ -315,7 +317,7 @@ async def test_nothing_moves_during_a_round() -> None:
         assert len(other.owned) == COUNT // 2
 
 
-async def test_owners_can_be_found_by_key_and_protect_their_writes() -> None:
+async def test_owner_is_found_by_key_and_held_condition_fences_former_owner() -> None:
     async with working(2) as crew:
         worker, other = crew.tasks
         assert worker.partitions is not None
@@ -335,7 +337,7 @@ async def test_owners_can_be_found_by_key_and_protect_their_writes() -> None:
             assert not (await client.txn().when(mine).commit()).succeeded
 
 
-def test_invalid_names_and_numbers() -> None:
+def test_invalid_name_or_partition_count_is_rejected() -> None:
     client = AsyncClient("http://127.0.0.1:1")
     for name, count in (("", 1), ("a}", 1), ("{a", 1), ("a", 0), ("a", partitions.MAX_PARTITIONS + 1)):
         with pytest.raises(ValueError, match=r"number of partitions|name of partitions"):

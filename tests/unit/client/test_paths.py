@@ -1,4 +1,4 @@
-"""Calls reach the keys and names that they were given, behind proxies that change paths."""
+"""Tests for addressing keys and names through proxies that normalize URL paths."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ UNUSUAL = ["/a", "a/", "a//b", "a/../b", "./a", "..", "a.", "a;b", "a%2Fb", "a\\
 
 
 def tidy(path: str) -> str:
-    """All that proxies are known to do to a path."""
+    """Apply every path normalization that proxies are known to perform."""
     decoded = unquote_to_bytes(unquote_to_bytes(path)).decode("latin-1").replace("\\", "/")
     return quote(posixpath.normpath(re.sub(";[^/]*", "", decoded)).rstrip("."), encoding="latin-1")
 
 
 class Proxy:
-    """Stands before all nodes, also between groups. ``targets`` are those that it has received."""
+    """A proxy in front of all nodes, also between groups. It records request targets in ``targets``."""
 
     def __init__(self) -> None:
         self.change: Callable[[str], str] = tidy
@@ -70,7 +70,7 @@ async def keys_of(client: AsyncClient) -> list[str]:
 
 async def locks_of(client: AsyncClient) -> list[str]:
     listed = (await client._executor.get_json("/v1/locks"))["locks"]
-    return [decode_key(decode_bytes_field(each, "name")) for each in listed]
+    return [decode_key(decode_bytes_field(lock, "name")) for lock in listed]
 
 
 async def check_key(client: AsyncClient, key: str) -> None:
@@ -92,40 +92,46 @@ async def check_lock(client: AsyncClient, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", UNUSUAL)
-async def test_calls_succeed_behind_a_proxy(client: AsyncClient, name: str) -> None:
+async def test_unusual_key_and_lock_names_survive_path_normalizing_proxy(
+    client: AsyncClient, name: str
+) -> None:
     await check_key(client, name)
     await check_lock(client, name)
 
 
 @pytest.mark.parametrize(("service", "instance"), [("a/b", "c"), ("a", ".."), ("-", "a/b"), ("..", "-")])
-async def test_a_path_may_have_two_names(client: AsyncClient, service: str, instance: str) -> None:
+async def test_unusual_service_and_instance_names_survive_path_normalizing_proxy(
+    client: AsyncClient, service: str, instance: str
+) -> None:
     async with client.register(service, "10.0.0.1:80", id=instance):
         assert [each.id for each in await client.instances(service)] == [instance]
         await client.deregister(service, instance)
         assert not await client.instances(service)
 
 
-async def test_a_stream_follows_its_own_name(client: AsyncClient) -> None:
+async def test_observe_distinguishes_election_name_with_leading_slash(client: AsyncClient) -> None:
     async with client.campaign("/a", "right"), client.campaign("a", "wrong"):
         async for leader in client.observe("/a"):
             assert leader.value == b"right"
             break
 
 
-async def test_a_name_does_not_lead_to_another_route(client: AsyncClient) -> None:
+async def test_path_traversal_in_role_name_does_not_delete_key(client: AsyncClient) -> None:
     await client.put("a", "kept")
     await client.roles.delete("../kv/a")
     assert await keys_of(client) == ["a"]
 
 
-async def test_plain_keys_stay_in_the_path(client: AsyncClient, proxy: Proxy) -> None:
+async def test_ordinary_key_is_sent_in_url_path(client: AsyncClient, proxy: Proxy) -> None:
     await client.put("users/ada@example.com:1/.profile", "")
-    assert [each.partition("?")[0] for each in proxy.targets] == [
+    assert [target.partition("?")[0] for target in proxy.targets] == [
         "/v1/kv/users/ada%40example.com%3A1/.profile"
     ]
 
 
-async def test_a_proxy_that_drops_the_query_changes_no_key(node: RestNode, proxy: Proxy) -> None:
+async def test_request_for_unusual_key_fails_without_effect_if_proxy_drops_query(
+    node: RestNode, proxy: Proxy
+) -> None:
     # A proxy can't change the calls on a WebSocket.
     async with AsyncClient(node.url, learn=False, websocket=False) as client:
         for key in ("/a", "a", "-"):
@@ -162,5 +168,5 @@ class TestGroups:
         assert groups.ask(groups.home, "HEAD", target).status == 200
 
     @pytest.mark.parametrize("start", ["/v1/kv/", "/v1/named/kv/-?name="])
-    def test_a_forwarded_request_keeps_its_key(self, groups: Groups, start: str) -> None:
+    def test_request_forwarded_to_other_group_preserves_unusual_key(self, groups: Groups, start: str) -> None:
         self.check_forwarding(groups, start + quote(self.KEY))

@@ -1,4 +1,4 @@
-"""A job says where it runs and why it has failed."""
+"""Tests for the error, traceback and worker name that are recorded for a job."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ async def charge(job: AsyncJob) -> None:
 
 
 @pytest.mark.parametrize(("max_attempts", "state"), [(1, "dead"), (2, "delayed")])
-async def test_a_job_keeps_its_last_failure(client: AsyncClient, max_attempts: int, state: str) -> None:
+async def test_failed_job_records_error_traceback_and_worker(
+    client: AsyncClient, max_attempts: int, state: str
+) -> None:
     queue = client.queue("q", max_attempts=max_attempts)
     await queue.put("secret", id="a")
     await queue.work(charge, until_empty=True)
@@ -30,7 +32,7 @@ async def test_a_job_keeps_its_last_failure(client: AsyncClient, max_attempts: i
 
 
 @pytest.mark.parametrize("place", ["message", "note", "cause", "group"])
-async def test_long_message_keeps_frames_and_type(client: AsyncClient, place: str) -> None:
+async def test_truncated_traceback_keeps_frames_and_exception_type(client: AsyncClient, place: str) -> None:
     text = "Bad gateway\n" * 2000
 
     def call_provider() -> None:
@@ -58,7 +60,7 @@ async def test_long_message_keeps_frames_and_type(client: AsyncClient, place: st
 
 
 @pytest.mark.parametrize("max_attempts", [1, 2])
-async def test_tracebacks_leave_capacity_for_new_jobs(
+async def test_traceback_storage_is_bounded_per_queue(
     client: AsyncClient, node: RestNode, max_attempts: int
 ) -> None:
     async def fail(_: AsyncJob) -> None:
@@ -82,7 +84,9 @@ async def test_tracebacks_leave_capacity_for_new_jobs(
 @pytest.mark.parametrize(
     "error_type", ["shop.payments.providers.exceptions.CardDeclinedError: ", "Überzogen("]
 )
-async def test_full_store_keeps_error_type(client: AsyncClient, node: RestNode, error_type: str) -> None:
+async def test_error_type_is_recorded_when_quota_is_exceeded(
+    client: AsyncClient, node: RestNode, error_type: str
+) -> None:
     queue = client.queue("q")
     await queue.put("", id="a")
     node.service.database.quota.limit_bytes = 1
@@ -90,7 +94,7 @@ async def test_full_store_keeps_error_type(client: AsyncClient, node: RestNode, 
     assert (await queue.job("a")).error.startswith(error_type)
 
 
-async def test_a_time_limit_shows_where_a_coroutine_has_waited(
+async def test_time_limit_traceback_shows_where_handler_was_waiting(
     client: AsyncClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def hang(_: AsyncJob) -> None:
@@ -103,9 +107,7 @@ async def test_a_time_limit_shows_where_a_coroutine_has_waited(
     assert "in hang" in caplog.text
 
 
-async def test_a_running_job_names_its_worker_without_a_further_write(
-    client: AsyncClient, node: RestNode
-) -> None:
+async def test_claim_records_worker_name_without_extra_write(client: AsyncClient, node: RestNode) -> None:
     queue = client.queue("q")
     await queue.put("", id="a")
     revision = node.store.revision
@@ -114,7 +116,7 @@ async def test_a_running_job_names_its_worker_without_a_further_write(
 
 
 @pytest.mark.parametrize("end", ["ack", "give_up", "cancel", "clear"])
-async def test_a_failure_leaves_with_its_job(client: AsyncClient, end: str) -> None:
+async def test_failure_record_is_deleted_when_job_leaves_queue(client: AsyncClient, end: str) -> None:
     queue = client.queue("q")
     await queue.put("", id="a")
     await (await queue.get()).retry(0, error="two\nlines")
@@ -126,10 +128,10 @@ async def test_a_failure_leaves_with_its_job(client: AsyncClient, end: str) -> N
         job = await queue.get()
         await (job.ack() if end == "ack" else job.give_up("no use"))
     assert await client.get("queues/{q}/failures/a") is None
-    assert [each.error for each in await queue.dead_letters()] == ["no use"] * (end == "give_up")
+    assert [dead.error for dead in await queue.dead_letters()] == ["no use"] * (end == "give_up")
 
 
-async def test_a_new_job_does_not_inherit_a_failure_that_was_left_behind(client: AsyncClient) -> None:
+async def test_new_job_does_not_inherit_stale_failure_record(client: AsyncClient) -> None:
     await client.put("queues/{q}/failures/a", {"error": "old"})
     await client.queue("q").put("", id="a")
     assert not (await client.queue("q").job("a")).error
@@ -137,7 +139,7 @@ async def test_a_new_job_does_not_inherit_a_failure_that_was_left_behind(client:
 
 @pytest.mark.parametrize("max_attempts", [1, 2])
 @pytest.mark.parametrize("used", [0.96, 1.01])
-async def test_a_full_store_keeps_only_the_error(
+async def test_error_is_recorded_without_traceback_near_quota(
     client: AsyncClient, node: RestNode, max_attempts: int, used: float
 ) -> None:
     queue = client.queue("q", max_attempts=max_attempts)
@@ -149,7 +151,7 @@ async def test_a_full_store_keeps_only_the_error(
     assert (job.error, job.traceback, job.attempts) == ("KeyError(0)", "", 1)
 
 
-async def test_errors_leave_the_reserve_of_a_full_store_to_claims(
+async def test_job_is_rescheduled_without_error_text_far_above_quota(
     client: AsyncClient, node: RestNode
 ) -> None:
     queue = client.queue("q")
@@ -162,7 +164,7 @@ async def test_errors_leave_the_reserve_of_a_full_store_to_claims(
 
 
 @pytest.mark.parametrize("error", [NotANumber, QuotaExceeded])
-async def test_a_rejected_ack_is_an_ordinary_failure(
+async def test_rejected_ack_counts_as_failed_attempt(
     client: AsyncClient, node: RestNode, error: type[Exception]
 ) -> None:
     queue = client.queue("q")
@@ -176,7 +178,7 @@ async def test_a_rejected_ack_is_an_ordinary_failure(
     assert error.__name__ in job.error
 
 
-async def test_a_worker_leaves_out_what_an_older_node_rejects(
+async def test_worker_omits_fields_that_older_node_rejects(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read = routes.Request.parse_body
@@ -194,5 +196,5 @@ async def test_a_worker_leaves_out_what_an_older_node_rejects(
     queue = client.queue("q", max_attempts=1)
     await queue.put("")
     await queue.work(charge, until_empty=True)
-    assert [each.error for each in await queue.dead_letters()] == ["KeyError(0)"]
+    assert [dead.error for dead in await queue.dead_letters()] == ["KeyError(0)"]
     assert rejected == ["worker", "traceback"]

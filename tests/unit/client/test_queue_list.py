@@ -1,4 +1,4 @@
-"""The list of all queues."""
+"""Tests for listing all queues with ``client.queues()``."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from raftkv import Permission
 from tests.support.client.account import Account
 
 
-async def test_a_user_sees_only_the_queues_that_it_may_read(account: Account) -> None:
+async def test_queue_list_contains_only_fully_readable_queues(account: Account) -> None:
     for name in ("a", "mail", "mail-2", "partly", "written", "z/1", "z/2"):
         await account.admin.queue(name).put("x")
     permissions = [
@@ -18,14 +18,14 @@ async def test_a_user_sees_only_the_queues_that_it_may_read(account: Account) ->
     ]
     await account.admin.roles.set("shop", permissions)
     async with account.client() as client:
-        assert {name: each.waiting for name, each in (await client.queues()).items()} == {
+        assert {name: stats.waiting for name, stats in (await client.queues()).items()} == {
             "mail": 1,
             "z/1": 1,
             "z/2": 1,
         }
 
 
-async def test_the_client_lists_all_pages_and_skips_other_keys(account: Account) -> None:
+async def test_queue_list_covers_all_pages_and_skips_non_queue_keys(account: Account) -> None:
     client = account.admin
     names = sorted(map(str, range(120)))
     for key in ("queues/{1", "queues/{}/paused", "queues/{a{b}/paused", "queues/x"):

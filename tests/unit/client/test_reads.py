@@ -1,4 +1,4 @@
-"""Reads that return how fresh their data is, and long polls."""
+"""Tests for read consistency options, freshness metadata and long polls."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ FOUND = {"key": "k", "value": "v", "create_revision": 3, "mod_revision": 7, "ver
 UNCHANGED = Answer({}, 304, headers=SAID)
 
 
-async def test_a_read_says_how_far_its_node_was_and_how_stale_it_may_be() -> None:
+async def test_read_sends_consistency_options_and_returns_revision_and_staleness() -> None:
     stale = SAID | {"Raftkv-Staleness-Ms": "1500"}
     async with Stub([Answer(FOUND, headers=stale)]) as node, AsyncClient(node.url) as client:
-        found = await client.read("k", consistency="stale", max_staleness=2.0, min_revision=5)
-        assert found == ReadResult(ITEM, 9, "n2", "n1", "stale", 1.5)
+        result = await client.read("k", consistency="stale", max_staleness=2.0, min_revision=5)
+        assert result == ReadResult(ITEM, 9, "n2", "n1", "stale", 1.5)
         query = node.requests[0].query
         assert (query["consistency"], query["max_staleness"], query["min_revision"]) == (
             "stale",
@@ -26,7 +26,7 @@ async def test_a_read_says_how_far_its_node_was_and_how_stale_it_may_be() -> Non
         )
 
 
-async def test_so_does_one_that_finds_nothing() -> None:
+async def test_read_of_missing_key_returns_revision_and_node_metadata() -> None:
     gone = problem(404, "key_not_found")
     absent = Answer(gone.document, 404, gone.content_type, SAID)
     async with Stub([absent]) as node, AsyncClient(node.url) as client:
@@ -34,7 +34,7 @@ async def test_so_does_one_that_finds_nothing() -> None:
         assert await client.get("k") is None
 
 
-async def test_the_client_asks_for_packed_headers_and_reads_them() -> None:
+async def test_client_requests_and_parses_packed_headers() -> None:
     packed = {"Raftkv-Packed": "revision=9 node=n2 leader=n1 consistency=stale staleness-ms=1500 cluster=c1"}
     async with Stub([Answer(FOUND, headers=packed)]) as node, AsyncClient(node.url) as client:
         assert await client.read("k") == ReadResult(ITEM, 9, "n2", "n1", "stale", 1.5)
@@ -44,31 +44,31 @@ async def test_the_client_asks_for_packed_headers_and_reads_them() -> None:
         assert node.requests[1].headers["Raftkv-Cluster"] == "c1"
 
 
-async def test_another_404_is_an_error() -> None:
+async def test_get_raises_on_404_other_than_key_not_found() -> None:
     async with Stub([problem(404, "no_such_lease")]) as node, AsyncClient(node.url) as client:
         with pytest.raises(NoSuchLease):
             await client.get("k")
 
 
-async def test_a_poll_goes_on_where_a_node_gives_up_early() -> None:
+async def test_poll_continues_from_latest_revision_after_early_304() -> None:
     async with (
         Stub([UNCHANGED, UNCHANGED, Answer(FOUND, headers=SAID)]) as node,
         AsyncClient(node.url) as client,
     ):
-        found = await client.poll("k", since=6, wait=3600.0)
-        assert found is not None
-        assert (found.item, found.revision) == (ITEM, 9)
+        result = await client.poll("k", since=6, wait=3600.0)
+        assert result is not None
+        assert (result.item, result.revision) == (ITEM, 9)
         assert [request.query["since"] for request in node.requests] == ["6", "9", "9"]
         assert node.requests[0].query["wait"] == "5000ms"
 
 
-async def test_a_poll_ends_without_a_change() -> None:
+async def test_poll_returns_none_when_wait_expires_without_change() -> None:
     async with Stub([UNCHANGED]) as node, AsyncClient(node.url) as client:
         assert await client.poll("k", wait=0.001) is None
         assert "since" not in node.requests[0].query
 
 
-async def test_pages_are_read_at_every_level() -> None:
+async def test_scan_sends_consistency_options() -> None:
     page = {"items": [FOUND], "revision": 9, "cursor": None}
     async with Stub([Answer(page)]) as node, AsyncClient(node.url) as client:
         items = client.scan("k", consistency="stale", max_staleness=0.5, min_revision=5)

@@ -1,4 +1,4 @@
-"""The error for a missing permission names one that makes the recipe work."""
+"""Tests for the permissions that recipes need, and that ``PermissionDenied`` names."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Recipe = Callable[[AsyncClient, AsyncClient], Awaitable[object]]
 
 
 def contended(make: Callable[[AsyncClient], AbstractAsyncContextManager[Any]]) -> Recipe:
-    """Returns a recipe in which the user's block must wait for the administrator's, or run beside it."""
+    """Return a recipe in which the user's block waits for the administrator's, or runs concurrently."""
 
     async def hold(client: AsyncClient, after_s: float) -> None:
         await asyncio.sleep(after_s)
@@ -111,7 +111,9 @@ def parsed(text: str) -> Permission:
 
 @pytest.mark.parametrize("has", [[], ["read,write,watch:other/*"]], ids=["nothing", "other keys"])
 @pytest.mark.parametrize("name", RECIPES)
-async def test_the_named_permission_makes_a_recipe_work(account: Account, name: str, has: list[str]) -> None:
+async def test_permission_named_in_error_is_sufficient_for_recipe(
+    account: Account, name: str, has: list[str]
+) -> None:
     recipe, needed = RECIPES[name]
     await account.admin.roles.set("shop", list(map(parsed, has)))
     async with account.client() as user, asyncio.timeout(600):
@@ -131,8 +133,10 @@ async def test_the_named_permission_makes_a_recipe_work(account: Account, name: 
     ("key", "named"),
     [("barriers/{x}/state", "barriers/{x}/*"), ("schedules/{x}/runs/1", "schedules/{x}/*"), ("a/{x}/b",) * 2],
 )
-async def test_a_node_never_names_a_single_key_of_a_recipe(account: Account, key: str, named: str) -> None:
-    """This is what older clients see, and recipes whose permission is withdrawn while they run."""
+async def test_denied_write_names_whole_prefix_only_for_recipe_keys(
+    account: Account, key: str, named: str
+) -> None:
+    """Older clients see this error, as do recipes whose permission is revoked while they run."""
     await account.allow(prefix="other/")
     async with account.client() as user:
         with pytest.raises(PermissionDenied) as denied:
@@ -140,7 +144,7 @@ async def test_a_node_never_names_a_single_key_of_a_recipe(account: Account, key
     assert denied.value.extra["permission"] == f"write:{named}"
 
 
-async def test_a_user_lists_and_deletes_only_its_own_schedules(account: Account) -> None:
+async def test_user_lists_and_deletes_only_permitted_schedules(account: Account) -> None:
     for key, value in (schedule_keys("django.a") | schedule_keys("other", "failed")).items():
         await account.admin.put(key, value)
     permissions = ["read,write,watch:schedules/{django.*", "read:schedules/{other}/state"]

@@ -1,4 +1,7 @@
-"""Recipes on the real REST server. Docstrings name the pitfalls of other libraries that a test rules out."""
+"""Tests for locks, semaphores, barriers, queues and rate limiters against the real REST server.
+
+Docstrings name the pitfalls of other libraries that a test rules out.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +33,8 @@ NAME = "name"
 
 async def has_waiters(client: AsyncClient, lock: str, count: int) -> None:
     async def check() -> bool:
-        found = await client.lock_info(lock)
-        return found.holder is not None and found.waiters == count
+        info = await client.lock_info(lock)
+        return info.holder is not None and info.waiters == count
 
     await until(check, f"{count} wait for {lock}")
 
@@ -61,7 +64,7 @@ async def has_keys(client: AsyncClient, prefix: str, count: int) -> None:
         lambda client: client.schedule("s", "* * * * *", print, missed="some"),
     ],
 )
-def test_a_wrong_argument_sends_nothing(make: Callable[[Client], object]) -> None:
+def test_invalid_recipe_argument_raises_on_client_side(make: Callable[[Client], object]) -> None:
     with Client("http://127.0.0.1:1") as client, pytest.raises((TypeError, ValueError)):
         make(client)
 
@@ -69,7 +72,7 @@ def test_a_wrong_argument_sends_nothing(make: Callable[[Client], object]) -> Non
 # -- locks ---------------------------------------------------------------------------------------------------
 
 
-async def test_a_block_that_loses_its_lock_is_cancelled(client: AsyncClient) -> None:
+async def test_losing_lock_cancels_block_and_raises_lock_lost(client: AsyncClient) -> None:
     """In kazoo 2.11.0, ``is_acquired`` stays true while another client has the lock."""
 
     async def work() -> None:
@@ -82,7 +85,7 @@ async def test_a_block_that_loses_its_lock_is_cancelled(client: AsyncClient) -> 
     assert asyncio.current_task().cancelling() == 0
 
 
-async def test_a_block_keeps_its_own_timeouts_and_cancellations(client: AsyncClient) -> None:
+async def test_lock_block_propagates_inner_and_outer_timeouts_and_releases_lock(client: AsyncClient) -> None:
     with pytest.raises(TimeoutError):
         async with client.lock(NAME), asyncio.timeout(0):
             await asyncio.Event().wait()
@@ -97,7 +100,7 @@ async def test_a_block_keeps_its_own_timeouts_and_cancellations(client: AsyncCli
     assert (await client.lock_info(NAME)).holder is None
 
 
-async def test_a_semaphore_serves_in_order_and_frees_a_dead_holder(client: AsyncClient) -> None:
+async def test_semaphore_grants_revoked_and_released_permits_in_fifo_order(client: AsyncClient) -> None:
     permits = [client.semaphore(NAME, 2) for _ in range(4)]
     await permits[0].acquire()
     await permits[1].acquire()
@@ -113,7 +116,7 @@ async def test_a_semaphore_serves_in_order_and_frees_a_dead_holder(client: Async
     assert await waiting[1] > await waiting[0]
 
 
-async def test_each_permit_is_one(client: AsyncClient) -> None:
+async def test_second_acquire_on_same_semaphore_object_raises(client: AsyncClient) -> None:
     """In kazoo 2.11.0, acquires on one object share a permit."""
     async with client.semaphore(NAME, 2) as permit:
         with pytest.raises(RuntimeError, match="one object for each task"):
@@ -121,7 +124,9 @@ async def test_each_permit_is_one(client: AsyncClient) -> None:
         assert (await client.lock_info(NAME)).waiters == 0
 
 
-async def test_a_higher_limit_admits_more_and_an_old_one_does_not_undo_that(client: AsyncClient) -> None:
+async def test_higher_semaphore_limit_admits_more_holders_despite_old_limit_requests(
+    client: AsyncClient,
+) -> None:
     async with client.semaphore(NAME, 1), client.semaphore(NAME, 3, wait=0):
         with pytest.raises(LockHeld):
             await client.semaphore(NAME, 1, wait=0).acquire()
@@ -131,7 +136,7 @@ async def test_a_higher_limit_admits_more_and_an_old_one_does_not_undo_that(clie
                 await client.semaphore(NAME, 3, wait=0).acquire()
 
 
-async def test_a_lower_limit_keeps_the_holders_and_the_order(client: AsyncClient) -> None:
+async def test_lower_semaphore_limit_preserves_holders_and_waiter_order(client: AsyncClient) -> None:
     first, second, new, old = (client.semaphore(NAME, limit) for limit in (5, 5, 2, 5))
     await first.acquire()
     await second.acquire()
@@ -140,22 +145,22 @@ async def test_a_lower_limit_keeps_the_holders_and_the_order(client: AsyncClient
         waiting.append(asyncio.create_task(permit.acquire()))
         await has_waiters(client, NAME, len(waiting))
     await asyncio.sleep(1)
-    assert not any(each.done() for each in waiting)
+    assert not any(task.done() for task in waiting)
     assert (await client.txn().when(first.held(), second.held()).commit()).succeeded
     await first.release()
     async with asyncio.timeout(1):
         assert await waiting[0] < await waiting[1]
 
 
-async def test_a_lease_that_asks_with_another_limit_keeps_its_permit(client: AsyncClient) -> None:
+async def test_reacquiring_permit_with_different_limit_keeps_fencing_token(client: AsyncClient) -> None:
     async with client.semaphore(NAME, 2) as permit:
         for limit in (1, 3):
             again = await client.locks.acquire(NAME, permit.lease, wait=0, limit=limit)
             assert again.fencing_token == permit.fencing_token
 
 
-async def test_a_reader_waits_behind_a_writer(client: AsyncClient) -> None:
-    """And a plain lock is a writer: kazoo 2.11.0 grants its ``Lock`` beside a ``ReadLock``."""
+async def test_new_reader_cannot_overtake_waiting_writer(client: AsyncClient) -> None:
+    """A plain lock counts as a writer. kazoo 2.11.0 grants its ``Lock`` alongside a ``ReadLock``."""
     shared = client.read_write_lock(NAME, wait=0)
     plain = client.lock(NAME)
     async with shared.read(), shared.read():
@@ -166,7 +171,7 @@ async def test_a_reader_waits_behind_a_writer(client: AsyncClient) -> None:
     await writing
 
 
-async def test_a_lease_that_reads_does_not_get_the_lock_by_asking_again(client: AsyncClient) -> None:
+async def test_reader_lease_cannot_acquire_exclusive_lock_while_shared(client: AsyncClient) -> None:
     shared = client.read_write_lock(NAME)
     async with shared.read() as first, shared.read():
         for wait in (0, 0.05):
@@ -177,7 +182,7 @@ async def test_a_lease_that_reads_does_not_get_the_lock_by_asking_again(client: 
 # -- barriers ------------------------------------------------------------------------------------------------
 
 
-async def test_a_late_party_waits_for_the_next_round(client: AsyncClient) -> None:
+async def test_late_barrier_party_does_not_pass_with_completed_round(client: AsyncClient) -> None:
     """In kazoo 2.11.0, a third client walks through a barrier for two."""
     assert await asyncio.gather(*(client.barrier(NAME, 2).wait() for _ in range(2))) == [1, 1]
     with pytest.raises(BarrierBroken, match="timeout"):
@@ -186,7 +191,7 @@ async def test_a_late_party_waits_for_the_next_round(client: AsyncClient) -> Non
 
 
 @pytest.mark.parametrize("is_waiting", [True, False])
-async def test_a_party_that_fails_between_rounds_breaks_it(client: AsyncClient, is_waiting: bool) -> None:
+async def test_party_failing_between_rounds_breaks_barrier(client: AsyncClient, is_waiting: bool) -> None:
     async with client.barrier(NAME, 2) as survivor:
         with suppress(KeyError):
             async with client.barrier(NAME, 2) as failing:
@@ -201,7 +206,7 @@ async def test_a_party_that_fails_between_rounds_breaks_it(client: AsyncClient, 
             await waiting
 
 
-async def test_parties_must_agree(client: AsyncClient) -> None:
+async def test_barrier_rejects_mismatched_party_count(client: AsyncClient) -> None:
     waiting = asyncio.create_task(client.barrier(NAME, 2).wait())
     await has_keys(client, f"barriers/{{{NAME}}}/", 2)
     with pytest.raises(BadRequest, match="2 parties, not 3"):
@@ -212,7 +217,7 @@ async def test_parties_must_agree(client: AsyncClient) -> None:
 # -- queues --------------------------------------------------------------------------------------------------
 
 
-async def test_idle_workers_get_jobs_in_order(client: AsyncClient) -> None:
+async def test_idle_workers_receive_jobs_in_fifo_order(client: AsyncClient) -> None:
     """pottery 3.0.1 raises "empty" if a job arrives during a wait without a timeout."""
     queue = client.queue(NAME)
     waiting = []
@@ -224,7 +229,7 @@ async def test_idle_workers_get_jobs_in_order(client: AsyncClient) -> None:
     assert [job.text for job in await asyncio.gather(*waiting)] == list("abc")
 
 
-async def test_a_worker_that_lost_its_job_gets_an_error_and_then_the_next(client: AsyncClient) -> None:
+async def test_ack_of_lost_job_raises_job_lost_and_applies_no_writes(client: AsyncClient) -> None:
     """kazoo 2.11.0 returns the finished job again."""
     queue = client.queue(NAME)
     await queue.put("a")
@@ -240,7 +245,9 @@ async def test_a_worker_that_lost_its_job_gets_an_error_and_then_the_next(client
     assert ((await queue.get()).text, await client.get(NAME)) == ("b", None)
 
 
-async def test_a_job_is_delayed_retried_and_given_up(client: AsyncClient, clock: SimpleNamespace) -> None:
+async def test_failing_delayed_job_is_retried_then_dead_lettered(
+    client: AsyncClient, clock: SimpleNamespace
+) -> None:
     queue = client.queue(NAME, max_attempts=2)
     due = clock.time() + 0.3
     job_id = await queue.put("bad", delay=0.3)
@@ -250,30 +257,30 @@ async def test_a_job_is_delayed_retried_and_given_up(client: AsyncClient, clock:
                 assert (job.attempt, clock.time() >= due) == (attempt, True)
                 raise KeyError
     assert await queue.get(wait=0.05) is None
-    assert [(each.id, each.text) for each in await queue.dead_letters()] == [(job_id, "bad")]
+    assert [(dead.id, dead.text) for dead in await queue.dead_letters()] == [(job_id, "bad")]
 
 
-async def test_a_job_that_kills_its_workers_is_given_up(client: AsyncClient) -> None:
+async def test_job_is_dead_lettered_after_repeated_worker_crashes(client: AsyncClient) -> None:
     queue = client.queue(NAME, max_attempts=1)
     await queue.put("poison")
-    for _ in range(2):  # for all that others know, the first worker may have died before it got the job
+    for _ in range(2):  # the first worker may have died before it received the job
         await queue.get()
         await client.revoke((await client.leases())[0].lease)
     assert await queue.get(wait=0) is None
     assert len(await queue.dead_letters()) == 1
 
 
-async def test_keys_that_are_no_jobs_stop_no_worker(client: AsyncClient) -> None:
+async def test_malformed_job_keys_do_not_block_queue(client: AsyncClient) -> None:
     queue = client.queue(NAME)
     for foreign in ("", "0-a", "readme"):
         await client.put(f"queues/{{{NAME}}}/jobs/{foreign}", foreign)
     assert await queue.get(wait=0.05) is None
     await queue.put("a", delay=0.1)
     assert (await queue.get()).text == "a"
-    assert [each.text for each in await queue.dead_letters()] == ["", "0-a"]
+    assert [dead.text for dead in await queue.dead_letters()] == ["", "0-a"]
 
 
-async def test_a_wrong_clock_of_a_producer_delays_no_job(
+async def test_producer_clock_skew_does_not_delay_jobs(
     client: AsyncClient, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue = client.queue(NAME)
@@ -287,7 +294,7 @@ async def test_a_wrong_clock_of_a_producer_delays_no_job(
 
 @pytest.mark.parametrize("workers", [1, 32])
 @pytest.mark.parametrize("are_idle", [False, True])
-async def test_a_job_takes_three_writes(
+async def test_job_costs_three_writes_regardless_of_worker_count(
     node: RestNode, client: AsyncClient, workers: int, are_idle: bool
 ) -> None:
     queue = client.queue(NAME, ttl=600)
@@ -311,7 +318,7 @@ async def test_a_job_takes_three_writes(
     assert len(await client.leases()) == 1
 
 
-async def test_idle_workers_of_the_first_release_that_have_died_cost_no_attempt(client: AsyncClient) -> None:
+async def test_dead_idle_workers_using_legacy_claims_consume_no_attempts(client: AsyncClient) -> None:
     queue = client.queue(NAME, max_attempts=2)
     dead = []
     for place in "123":
@@ -327,7 +334,7 @@ async def test_idle_workers_of_the_first_release_that_have_died_cost_no_attempt(
     assert ((await living).id, (await living).attempt) == (job_id, 1)
 
 
-async def test_a_waiter_finds_a_delayed_job_behind_many_in_progress(client: AsyncClient) -> None:
+async def test_get_finds_delayed_job_behind_many_running_jobs(client: AsyncClient) -> None:
     queue = client.queue(NAME, ttl=600)
     for _ in range(120):
         await queue.put("slow")
@@ -336,7 +343,7 @@ async def test_a_waiter_finds_a_delayed_job_behind_many_in_progress(client: Asyn
     assert (await queue.get()).text == "last"
 
 
-async def test_a_worker_whose_lease_is_lost_passes_its_job_on(client: AsyncClient) -> None:
+async def test_waiting_worker_with_lost_lease_still_gets_job_on_first_attempt(client: AsyncClient) -> None:
     """As after an outage, when the cluster still has the lease."""
     queue = client.queue(NAME, ttl=600)
     waiting = asyncio.create_task(queue.get())
@@ -347,22 +354,22 @@ async def test_a_worker_whose_lease_is_lost_passes_its_job_on(client: AsyncClien
     await (await waiting).ack()
 
 
-async def test_a_copy_of_a_waiters_key_stops_no_worker(client: AsyncClient) -> None:
+async def test_stray_waiter_key_does_not_block_queue(client: AsyncClient) -> None:
     await client.put(f"queues/{{{NAME}}}/jobs/waiting/0", "")
     await client.queue(NAME).put("a", delay=0.1)
     assert (await client.queue(NAME).get()).text == "a"
 
 
-async def test_closing_its_client_ends_a_wait(node: RestNode, client: AsyncClient) -> None:
+async def test_client_close_ends_pending_watch_iteration(node: RestNode, client: AsyncClient) -> None:
     async with AsyncClient(node.url, learn=False) as closed, closed.watch(NAME) as watch:
         waiting = asyncio.ensure_future(anext(aiter(watch)))
         await client.get(NAME)
         await closed.close()
         with pytest.raises(StopAsyncIteration):
-            await asyncio.wait_for(waiting, 20)  # less than the time after which a silent node is left
+            await asyncio.wait_for(waiting, 20)  # less than the failover timeout for a silent node
 
 
-async def test_an_unused_queue_keeps_no_lease(client: AsyncClient) -> None:
+async def test_unused_queue_does_not_retain_lease(client: AsyncClient) -> None:
     before = {each.lease for each in await client.leases()}
     assert await client.queue(NAME, ttl=4).get(wait=0) is None
 
@@ -375,21 +382,21 @@ async def test_an_unused_queue_keeps_no_lease(client: AsyncClient) -> None:
 # -- rate limiters -------------------------------------------------------------------------------------------
 
 
-async def test_a_limit_is_shared(client: AsyncClient) -> None:
+async def test_rate_limit_is_shared_by_limiters_with_same_name(client: AsyncClient) -> None:
     tried = await asyncio.gather(*(client.rate_limiter(NAME, 3, "1h").try_acquire() for _ in range(10)))
     assert sum(tried) == 3
     with pytest.raises(RateLimited, match="3 per"):
         await client.rate_limiter(NAME, 3, "1h").acquire(wait=0.05)
 
 
-async def test_a_rate_changes_within_its_window(client: AsyncClient) -> None:
+async def test_limiters_with_different_rates_share_window_count(client: AsyncClient) -> None:
     old = client.rate_limiter(NAME, 2, "1h")
     new = client.rate_limiter(NAME, 4, "1h")
-    tried = [await each.try_acquire() for each in (old, new, old, new, old, new, new)]
+    tried = [await limiter.try_acquire() for limiter in (old, new, old, new, old, new, new)]
     assert tried == [True, True, False, True, False, True, False]
 
 
-async def test_a_shorter_window_does_not_wait_for_the_old_one(client: AsyncClient) -> None:
+async def test_limiter_with_shorter_window_is_not_blocked_by_longer_window(client: AsyncClient) -> None:
     old = client.rate_limiter(NAME, 1, "1h")
     new = client.rate_limiter(NAME, 1, "1s")
     await old.acquire()
@@ -397,7 +404,7 @@ async def test_a_shorter_window_does_not_wait_for_the_old_one(client: AsyncClien
     assert not await old.try_acquire()
 
 
-async def test_a_limiter_says_when_the_next_permit_is_due(client: AsyncClient) -> None:
+async def test_retry_after_reports_time_until_next_permit_including_waiters(client: AsyncClient) -> None:
     limiter = client.rate_limiter(NAME, 1, per=30)
     assert await limiter.retry_after() == 0
     await limiter.acquire()
@@ -415,23 +422,23 @@ async def test_a_limiter_says_when_the_next_permit_is_due(client: AsyncClient) -
     assert await limiter.try_acquire()
 
 
-async def test_a_window_can_last_for_a_month(client: AsyncClient) -> None:
+async def test_rate_limiter_supports_30_day_window(client: AsyncClient) -> None:
     limiter = client.rate_limiter(NAME, 1, per="720h")
     assert [await limiter.try_acquire() for _ in range(2)] == [True, False]
 
 
-async def test_a_waiter_gets_a_permit_of_the_next_window_and_no_key_stays(client: AsyncClient) -> None:
+async def test_rate_limiter_waiter_gets_next_window_and_leaves_no_keys(client: AsyncClient) -> None:
     limiter = client.rate_limiter(NAME, 1, per=0.2)
     assert await limiter.acquire() < await limiter.acquire()
     await has_keys(client, f"rate-limiters/{{{NAME}}}/", 0)
 
 
-async def test_newcomers_leave_a_permit_for_each_waiter(client: AsyncClient) -> None:
+async def test_try_acquire_leaves_permit_for_queued_waiter(client: AsyncClient) -> None:
     limiter = client.rate_limiter(NAME, 3, per="1h")
     prefix = f"rate-limiters/{{{NAME}}}/3600000ms/"
     for _ in range(3):
         await limiter.acquire()
-    async with client.lock(f"{prefix}waiting"):  # as between two waiters, neither of which has its turn
+    async with client.lock(f"{prefix}waiting"):  # simulates the gap between two waiters
         waiting = asyncio.create_task(limiter.acquire())
         await has_waiters(client, f"{prefix}waiting", 1)
         await client.delete(f"{prefix}window")
@@ -439,15 +446,15 @@ async def test_newcomers_leave_a_permit_for_each_waiter(client: AsyncClient) -> 
     await waiting
 
 
-async def test_a_block_never_runs_without_its_lock(client: AsyncClient) -> None:
-    """In etcd3gw 2.8.0 and aetcd 1.0.0, it does if the lock wasn't granted."""
+async def test_lock_block_does_not_run_if_acquisition_fails(client: AsyncClient) -> None:
+    """In etcd3gw 2.8.0 and aetcd 1.0.0, the block runs even if the lock wasn't granted."""
     async with client.lock(NAME):
         with pytest.raises(LockHeld):
             async with client.lock(NAME, wait=0):
                 pytest.fail("the block ran")
 
 
-async def test_fencing_tokens_grow_although_holders_change_their_values(client: AsyncClient) -> None:
+async def test_fencing_tokens_increase_even_if_leaders_update_their_values(client: AsyncClient) -> None:
     """In Consul 1.7.3, a holder's update resets the LockIndex."""
     tokens = []
     for _ in range(3):
@@ -457,6 +464,6 @@ async def test_fencing_tokens_grow_although_holders_change_their_values(client: 
     assert tokens[0] < tokens[1] < tokens[2]
 
 
-async def test_an_async_client_explains_a_blocking_function(client: AsyncClient) -> None:
+async def test_async_run_as_leader_rejects_synchronous_function(client: AsyncClient) -> None:
     with pytest.raises(TypeError, match="async def"):
         await client.run_as_leader(NAME, lambda _: None)

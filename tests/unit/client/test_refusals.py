@@ -1,4 +1,7 @@
-"""What lasts goes on after a refusal. ``test_life_cycle.py`` has the same for workers and other loops."""
+"""Tests for how views, watches, locks and leases handle rejected requests.
+
+``test_lifecycle.py`` covers the same for workers and other loops.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ EMPTY = Answer({"items": [], "cursor": None, "revision": 9})
 TTL_S = 3
 
 
-async def test_a_view_says_that_it_is_refused_and_then_catches_up(
+async def test_view_reports_lost_permission_and_catches_up_when_restored(
     account: Account, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "raftkv.client")
@@ -41,7 +44,7 @@ async def test_a_view_says_that_it_is_refused_and_then_catches_up(
     assert [each.levelname for each in caplog.records if "watch of" in each.message] == ["WARNING", "INFO"]
 
 
-async def test_a_view_outlasts_a_refusal_while_it_reads_again() -> None:
+async def test_view_recovers_from_rejected_reload_after_compaction() -> None:
     script = [EMPTY, Stream(progress(9)), problem(410, "compacted"), problem(403, "permission_denied")]
     async with Stub(script) as node, AsyncClient(node.url) as client, client.view("") as view:
         await asyncio.sleep(60)
@@ -50,7 +53,7 @@ async def test_a_view_outlasts_a_refusal_while_it_reads_again() -> None:
         await until(lambda: view.is_current)
 
 
-async def test_the_waiters_of_a_view_learn_that_its_cluster_was_replaced(
+async def test_view_changed_raises_wrong_cluster_after_cluster_id_changes(
     loop: MemoryLoop, account: Account
 ) -> None:
     known = account.node.service.cluster_id
@@ -64,7 +67,9 @@ async def test_the_waiters_of_a_view_learn_that_its_cluster_was_replaced(
 
 
 @pytest.mark.parametrize("for_s", [0.5, 10 * TTL_S], ids=["briefly", "long"])
-async def test_a_wait_for_a_lock_goes_on_and_a_holder_loses_it(account: Account, for_s: float) -> None:
+async def test_permission_loss_keeps_lock_waiter_waiting_and_expires_holder_after_ttl(
+    account: Account, for_s: float
+) -> None:
     async with account.client() as client:
         holder = client.lock("held", ttl=TTL_S)
         waiter = client.lock("wanted", ttl=TTL_S)
@@ -83,7 +88,7 @@ async def test_a_wait_for_a_lock_goes_on_and_a_holder_loses_it(account: Account,
         assert client.background_errors == {}
 
 
-async def test_a_refused_wait_with_its_own_lease_keeps_its_place(account: Account) -> None:
+async def test_lock_wait_with_explicit_lease_survives_temporary_permission_loss(account: Account) -> None:
     async with account.client() as client:
         async with account.admin.lock("wanted"):
             lease = (await client.grant(600)).lease
@@ -95,7 +100,7 @@ async def test_a_refused_wait_with_its_own_lease_keeps_its_place(account: Accoun
         assert (await asyncio.wait_for(waiting, 10)).lease == lease
 
 
-async def test_a_refused_wait_ends_at_its_limit(account: Account) -> None:
+async def test_denied_lock_waiter_raises_only_when_wait_limit_expires(account: Account) -> None:
     async with account.client() as client, account.admin.lock("wanted"):
         waiting = asyncio.create_task(client.lock("wanted", wait=20).acquire())
         await asyncio.sleep(1)
@@ -106,14 +111,14 @@ async def test_a_refused_wait_ends_at_its_limit(account: Account) -> None:
             await asyncio.wait_for(waiting, 2)
 
 
-async def test_a_lock_that_is_refused_at_the_start_is_an_error(account: Account) -> None:
+async def test_lock_acquire_without_permission_raises_immediately(account: Account) -> None:
     await account.allow(prefix="elsewhere/")
     async with account.client() as client, account.admin.lock("wanted"), asyncio.timeout(1):
         with pytest.raises(PermissionDenied):
             await client.lock("wanted").acquire()
 
 
-async def test_a_registration_says_why_it_is_not_listed(account: Account) -> None:
+async def test_registration_reports_permission_loss_and_is_relisted_when_restored(account: Account) -> None:
     async with account.client() as client, client.register("web", "h:80", id="a", ttl=TTL_S) as instance:
         await account.allow(prefix="elsewhere/")
         await asyncio.sleep(60)
@@ -123,7 +128,7 @@ async def test_a_registration_says_why_it_is_not_listed(account: Account) -> Non
         assert (instance.listed, client.background_errors) == (True, {})
 
 
-async def test_a_refused_renewal_is_reported_although_the_lease_survives_outages(account: Account) -> None:
+async def test_rejected_lease_renewal_is_reported_despite_survives_outages(account: Account) -> None:
     async with account.client() as client:
         lease = client.kept_lease(TTL_S, survives_outages=True)
         await lease.start()
@@ -134,7 +139,7 @@ async def test_a_refused_renewal_is_reported_although_the_lease_survives_outages
         await lease.stop()
 
 
-async def test_a_lease_that_is_lost_to_a_refusal_names_it(account: Account) -> None:
+async def test_lost_lease_reports_missing_permission_as_reason(account: Account) -> None:
     async with account.client() as client:
         lease = client.kept_lease(TTL_S)
         await lease.start()
@@ -144,7 +149,7 @@ async def test_a_lease_that_is_lost_to_a_refusal_names_it(account: Account) -> N
         await lease.stop()
 
 
-async def test_an_error_that_names_a_null_byte_stays_text() -> None:
+async def test_null_byte_in_error_detail_is_escaped() -> None:
     denied = Answer({"code": "permission_denied", "detail": "watch:a..b\0"}, 403)
     async with Stub([denied]) as node, AsyncClient(node.url) as client:
         with pytest.raises(PermissionDenied) as caught:
@@ -153,7 +158,7 @@ async def test_an_error_that_names_a_null_byte_stays_text() -> None:
 
 
 @pytest.mark.parametrize("status", [200, 401, 403, 404, 502])
-async def test_a_watch_outlasts_the_answers_of_a_proxy(status: int) -> None:
+async def test_running_watch_recovers_from_non_node_responses(status: int) -> None:
     script = [Stream(progress(9)), foreign(status)]
     async with Stub(script) as node, AsyncClient(node.url) as client, client.watch("k") as watch:
         event = asyncio.ensure_future(anext(aiter(watch)))
@@ -163,7 +168,7 @@ async def test_a_watch_outlasts_the_answers_of_a_proxy(status: int) -> None:
         assert (await event).revision == 10
 
 
-async def test_a_refusal_by_a_proxy_at_the_start_is_an_error() -> None:
+async def test_proxy_rejection_at_worker_or_view_startup_raises_invalid_response() -> None:
     async with Stub([foreign(403)]) as node, AsyncClient(node.url) as client, asyncio.timeout(60):
         with pytest.raises(InvalidResponse):
             await client.queue("q").work(asyncio.sleep)
@@ -173,8 +178,8 @@ async def test_a_refusal_by_a_proxy_at_the_start_is_an_error() -> None:
 
 
 @pytest.mark.parametrize("error", [BadRequest("wrong"), LockHeld("held"), WrongCluster("replaced")])
-def test_an_error_that_only_the_program_can_correct_is_raised(error: BadRequest) -> None:
-    setbacks = RetryState("a worker", lambda: 0.0, {})
-    setbacks.record_success()
+def test_retry_state_raises_non_retryable_errors_after_startup(error: BadRequest) -> None:
+    retry_state = RetryState("a worker", lambda: 0.0, {})
+    retry_state.record_success()
     with pytest.raises(type(error)):
-        setbacks.next_delay_or_raise(error)
+        retry_state.next_delay_or_raise(error)

@@ -1,4 +1,4 @@
-"""Schedules whose state comes from a backup. A run is due every ten seconds, counted from ``EPOCH_S``."""
+"""Tests for schedules after a restore from backup. A run is due every ten seconds from ``EPOCH_S``."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def test_latest_run_before_restore_is_interrupted_and_not_repeated(
     assert caplog.text.count("by hand") == 1
 
 
-async def test_missed_all_catches_up_with_warning(
+async def test_missed_all_policy_catches_up_after_restore_with_warning(
     node: RestNode, client: AsyncClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     await run_between(client, 1, 2)
@@ -72,7 +72,7 @@ async def test_missed_all_catches_up_with_warning(
 
 
 @pytest.mark.parametrize(("restored_s", "skipped"), [(5, []), (15, [(10, "interrupted")])])
-async def test_late_scheduler_makes_up_for_run_after_restore(
+async def test_late_scheduler_catches_up_on_run_due_after_restore(
     node: RestNode, client: AsyncClient, restored_s: int, skipped: list[tuple[int, str]]
 ) -> None:
     await run_between(client, 1, 2)
@@ -83,7 +83,7 @@ async def test_late_scheduler_makes_up_for_run_after_restore(
 
 @pytest.mark.parametrize("missed", ["once", "all"])
 @pytest.mark.parametrize(("resumed_s", "warnings"), [(6, 0), (12, 1)])
-async def test_overdue_run_after_restore_warns(
+async def test_only_overdue_first_run_after_restore_logs_repeat_warning(
     *,
     node: RestNode,
     client: AsyncClient,
@@ -118,7 +118,7 @@ async def test_bumped_revision_skips_runs_until_scheduler_resumes(
     assert await run_between(client, 22, 25) == [20]
 
 
-async def test_own_run_on_old_cluster_after_restore_is_not_repeated(
+async def test_scheduler_does_not_repeat_run_it_executed_on_old_cluster(
     node: RestNode, client: AsyncClient
 ) -> None:
     scheduler = asyncio.create_task(run_between(client, 1, 19, ttl=3))
@@ -133,7 +133,7 @@ async def test_own_run_on_old_cluster_after_restore_is_not_repeated(
     assert await statuses(client) == [(10, "interrupted")]
 
 
-async def test_claim_retried_at_restored_cluster_does_not_hide_restore(
+async def test_run_claim_retried_on_restored_cluster_is_recorded_as_interrupted(
     node: RestNode, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The backup contains the scheduler's leadership, so that condition alone would accept the claim."""

@@ -1,4 +1,4 @@
-"""Views of a prefix without a tag, which are polled in a sharded store."""
+"""Tests for views of a prefix without a hash tag, which use polling in a sharded store."""
 
 from __future__ import annotations
 
@@ -67,7 +67,9 @@ async def test_wait_for_polls_immediately_for_write_in_any_group(client: AsyncCl
 
 
 @pytest.mark.usefixtures("sharded")
-async def test_only_changes_rewrite_cache_and_call_callbacks(client: AsyncClient, tmp_path: Path) -> None:
+async def test_polling_view_writes_cache_and_calls_callbacks_only_on_change(
+    client: AsyncClient, tmp_path: Path
+) -> None:
     cache = tmp_path / "cache"
     states: list[object] = []
     async with client.view("config/", cache=cache) as view:
@@ -101,7 +103,9 @@ async def test_view_keeps_state_during_outage_and_recovers(client: AsyncClient) 
         assert (view.is_current, view.value(MOVED_KEY)) == (True, b"new")
 
 
-def test_running_view_switches_to_polling(loop: MemoryLoop, groups: Groups, client: AsyncClient) -> None:
+def test_running_view_keeps_updating_after_store_is_sharded(
+    loop: MemoryLoop, groups: Groups, client: AsyncClient
+) -> None:
     view = client.view("config/")
     loop.run(view.start())
     states = view.changes()

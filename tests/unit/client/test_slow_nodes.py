@@ -1,4 +1,4 @@
-"""Slow nodes and links get all of the timeout, and a node that hangs still costs only seconds."""
+"""Tests for hedged requests: slow nodes get the full timeout, and hung nodes cost only seconds."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def txn(client: AsyncClient) -> None:
 
 
 async def backup(client: AsyncClient) -> None:
-    assert b"".join([piece async for piece in client.backup()]).endswith(b"}")
+    assert b"".join([chunk async for chunk in client.backup()]).endswith(b"}")
 
 
 with_results = pytest.mark.parametrize("call", [batch, txn])
@@ -49,10 +49,10 @@ OTHERS: dict[str, Call] = {
 
 @asynccontextmanager
 async def nodes(*steps: Step, **options: bool) -> AsyncIterator[tuple[AsyncClient, list[Stub]]]:
-    """A client with a timeout of 10 s, and a node for each step."""
+    """Yield a client with a timeout of 10 s, and a stub node for each step."""
     async with AsyncExitStack() as stack:
         stubs = [await stack.enter_async_context(Stub([step])) for step in steps]
-        async with AsyncClient([each.url for each in stubs], learn=False, **options) as client:
+        async with AsyncClient([stub.url for stub in stubs], learn=False, **options) as client:
             yield client, stubs
 
 
@@ -65,22 +65,22 @@ def told_s(node: Stub) -> float:
 
 
 @with_results
-async def test_results_of_a_slow_node_count_although_a_repetition_lacks_them(call: Call) -> None:
+async def test_client_waits_for_slow_node_if_retry_response_lacks_results(call: Call) -> None:
     async with nodes(Slow(RESULTS, 8), NOT_KEPT, NOT_KEPT) as (client, stubs):
         await call(client)
         assert told_s(stubs[0]) > 8, "the node itself would give up"
-        assert [len(each.requests) for each in stubs] == [1, 1, 0]
+        assert [len(stub.requests) for stub in stubs] == [1, 1, 0]
 
 
 @with_results
-async def test_a_node_that_hangs_delays_results_only_by_seconds(call: Call) -> None:
+async def test_hung_node_delays_transaction_results_by_at_most_two_seconds(call: Call) -> None:
     async with nodes(HANGS, RESULTS) as (client, _):
         began_s = now_s()
         await call(client)
         assert now_s() - began_s < 2.1
 
 
-async def test_results_are_lost_only_if_their_node_never_responds() -> None:
+async def test_results_not_kept_is_raised_only_after_full_timeout() -> None:
     async with nodes(HANGS, NOT_KEPT) as (client, _):
         began_s = now_s()
         with pytest.raises(ResultsNotKept):
@@ -90,38 +90,38 @@ async def test_results_are_lost_only_if_their_node_never_responds() -> None:
 
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("name", [*READS, *OTHERS])
-async def test_a_response_counts_until_the_timeout(name: str, count: int) -> None:
+async def test_slow_response_within_timeout_is_accepted(name: str, count: int) -> None:
     async with nodes(*[Slow(ANYTHING, 7)] * count) as (client, _):
         await (READS | OTHERS)[name](client)
 
 
 @pytest.mark.parametrize("name", READS)
-async def test_a_response_that_is_arriving_is_not_requested_again(name: str) -> None:
+async def test_read_is_not_retried_while_response_body_is_arriving(name: str) -> None:
     async with nodes(Slow(ANYTHING, body_s=8), ANYTHING) as (client, stubs):
         await READS[name](client)
         assert not stubs[1].requests
 
 
-async def test_a_response_that_stops_halfway_is_requested_again() -> None:
+async def test_read_is_retried_when_response_body_stalls() -> None:
     async with nodes(Slow(ANYTHING, body_s=1000), ANYTHING) as (client, _):
         began_s = now_s()
         await client.get("k")
         assert now_s() - began_s < 2.1
 
 
-async def test_a_large_value_has_time_to_be_sent() -> None:
+async def test_large_write_gets_full_timeout_and_is_not_hedged_early() -> None:
     async with nodes(Slow(PUT, 9), PUT) as (client, stubs):
         await client.put("k", LARGE, timeout=60)
         assert told_s(stubs[0]) > 59, "the node would reject a body that takes longer"
         assert not stubs[1].requests, "two copies would share the link"
 
 
-async def test_a_body_that_came_too_late_is_sent_again() -> None:
+async def test_write_is_retried_after_408_request_timeout() -> None:
     async with nodes(problem(408, "request_timeout"), PUT) as (client, _):
         assert (await client.put("k", "v")).revision == 7
 
 
-async def test_a_write_that_can_not_be_repeated_gets_all_of_the_timeout() -> None:
+async def test_non_idempotent_write_gets_full_timeout_and_is_never_hedged() -> None:
     async with nodes(Slow(PUT, 9), PUT, idempotent=False) as (client, stubs):
         assert (await client.put("k", "v")).revision == 7
         assert not stubs[1].requests
@@ -131,20 +131,20 @@ async def test_a_write_that_can_not_be_repeated_gets_all_of_the_timeout() -> Non
         assert (caught.value.outcome, stubs[1].requests) == (Outcome.UNKNOWN, [])
 
 
-async def test_a_rejection_says_nothing_of_an_attempt_that_still_runs() -> None:
+async def test_rejected_retry_has_unknown_outcome_while_first_attempt_is_pending() -> None:
     async with nodes(HANGS, problem(507, "disk_full")) as (client, _):
         with pytest.raises(RaftkvError, match="disk_full") as caught:
             await client.batch([Put("k", "v")])
         assert caught.value.outcome == Outcome.UNKNOWN
 
 
-async def test_a_node_gets_all_of_the_timeout_for_a_snapshot() -> None:
+async def test_snapshot_request_passes_full_timeout_to_node() -> None:
     async with nodes(Answer({"index": 1, "term": 1, "bytes": 1}), HANGS) as (client, stubs):
         await client.take_snapshot()
         assert told_s(stubs[0]) > 9
 
 
-async def test_no_attempt_outlives_its_call() -> None:
+async def test_hung_attempt_task_ends_after_call_returns() -> None:
     async with nodes(HANGS, PUT) as (client, _):
         await client.put("k", "v")
         attempt_name = client._executor.sender.send_attempt.__qualname__

@@ -1,4 +1,4 @@
-"""A lock that is taken again and again needs two commits each time, and still has a lease of its own."""
+"""Tests for spare leases, which give a frequently used lock a fresh lease at two commits per use."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ async def use(client: AsyncClient, name: str) -> int:
 
 
 @simulate(replay="0:none")
-async def test_a_lock_in_demand_takes_two_commits(sim: Sim) -> None:
+async def test_frequently_used_lock_costs_two_commits_per_use(sim: Sim) -> None:
     client = sim.client()
 
     async def entries(times: int) -> int:
@@ -34,13 +34,13 @@ async def test_a_lock_in_demand_takes_two_commits(sim: Sim) -> None:
     assert 40 <= await entries(20) < 44  # the node adds a few entries of its own
 
 
-async def test_a_late_copy_of_a_request_does_not_take_the_lock_again(client: AsyncClient) -> None:
+async def test_delayed_duplicate_acquire_cannot_reacquire_released_lock(client: AsyncClient) -> None:
     for lease in [await use(client, "late") for _ in range(4)]:
         with pytest.raises(NoSuchLease):
             await client.locks.acquire("late", lease)
 
 
-async def test_a_spare_lease_that_was_revoked_is_replaced(client: AsyncClient) -> None:
+async def test_revoked_spare_lease_is_replaced(client: AsyncClient) -> None:
     for _ in range(2):
         await use(client, "cleared")
     (spare,) = await client.leases()
@@ -48,7 +48,7 @@ async def test_a_spare_lease_that_was_revoked_is_replaced(client: AsyncClient) -
     assert await use(client, "cleared") != spare.lease
 
 
-async def test_a_spare_lease_lasts_from_its_request(client: AsyncClient) -> None:
+async def test_spare_lease_ttl_counts_from_grant_request(client: AsyncClient) -> None:
     for _ in range(2):
         await use(client, "aged")
     released_s = asyncio.get_running_loop().time()
@@ -65,7 +65,7 @@ def stopped_clock(clock: SimpleNamespace) -> SimpleNamespace:
     return clock
 
 
-def test_only_a_lock_in_demand_gets_one(stopped_clock: SimpleNamespace) -> None:
+def test_spare_lease_is_requested_only_for_rapidly_reused_lock(stopped_clock: SimpleNamespace) -> None:
     spares = SpareLeasePool()
     assert [spares.record_release(name, 60) for name in "aba"] == [False, False, True]
     stopped_clock.now_s += 1
@@ -74,7 +74,7 @@ def test_only_a_lock_in_demand_gets_one(stopped_clock: SimpleNamespace) -> None:
 
 
 @pytest.mark.parametrize(("ttl_s", "too_old_s"), [(0.3, 0.1), (60, 1)])
-def test_it_is_used_once_for_its_lock_and_only_while_it_is_new(
+def test_spare_lease_is_used_once_for_matching_lock_while_fresh(
     stopped_clock: SimpleNamespace, ttl_s: float, too_old_s: float
 ) -> None:
     spares = SpareLeasePool()
@@ -86,7 +86,7 @@ def test_it_is_used_once_for_its_lock_and_only_while_it_is_new(
     assert spares.pop_usable("a", ttl_s) is None
 
 
-def test_unused_ones_do_not_fill_the_table_of_leases(stopped_clock: SimpleNamespace) -> None:
+def test_full_pool_requests_no_spare_leases_until_old_spares_expire(stopped_clock: SimpleNamespace) -> None:
     spares = SpareLeasePool()
     for lease in range(MAX_SPARES):
         spares.add(SpareLease(str(lease), 60, lease, SuspendAwareTimestamp(), stopped_clock.time()))

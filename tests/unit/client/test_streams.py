@@ -1,4 +1,4 @@
-"""Watches continue when a node ends their stream: with complete revisions, each once."""
+"""Tests for watch streams: parsing, failover, and exactly-once delivery of complete revisions."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def keys(events: list[Event]) -> list[tuple[int, str]]:
     return [(event.revision, event.key) for event in events]
 
 
-async def test_a_stream_that_ends_goes_on_at_the_next_node_behind_what_was_given() -> None:
+async def test_ended_stream_resumes_on_next_node_after_last_event() -> None:
     first = Stream(progress(3) + sent("4", 4, "a") + ": alive\n\n" + sent("5", 5, "b"))
     second = Stream(sent("6", 6, "c"), ends=False)
     async with (
@@ -36,14 +36,14 @@ async def test_a_stream_that_ends_goes_on_at_the_next_node_behind_what_was_given
         assert two.requests[0].headers["Last-Event-ID"] == "5"
 
 
-async def test_a_watch_starts_with_its_block() -> None:
+async def test_watch_connects_on_entering_context_manager() -> None:
     stream = Stream(progress(3) + sent("4", 4, "a"), ends=False)
     async with Stub([stream]) as one, AsyncClient(one.url, learn=False) as client, client.watch("a") as watch:
         assert (len(one.requests), watch.revision) == (1, 3)
         assert [keys(list(await anext(watch.together()))) for _ in range(2)] == [[], [(4, "a")]]
 
 
-async def test_half_a_revision_is_not_given_and_is_asked_for_again() -> None:
+async def test_partial_revision_is_withheld_and_requested_again() -> None:
     half = Stream(sent("4", 4, "a") + sent("4.1", 5, "b"))
     whole = Stream(sent("4.1", 5, "b") + sent("4.2", 5, "c") + sent("5", 5, "d", "delete"), ends=False)
     async with (
@@ -63,7 +63,7 @@ async def test_half_a_revision_is_not_given_and_is_asked_for_again() -> None:
 
 
 @pytest.mark.parametrize("step", [LOST, problem(503, "shutting_down"), problem(429, "too_many_requests")])
-async def test_a_node_that_can_not_be_watched_is_left_for_the_next(step: Step) -> None:
+async def test_watch_fails_over_to_next_node_after_transient_error(step: Step) -> None:
     async with (
         Stub([step]) as one,
         Stub([Stream(sent("4", 4, "a"), ends=False)]) as two,
@@ -72,7 +72,7 @@ async def test_a_node_that_can_not_be_watched_is_left_for_the_next(step: Step) -
         assert keys(await read(client, 1, key="a")) == [(4, "a")]
 
 
-async def test_what_is_forgotten_is_raised_with_the_oldest_revision() -> None:
+async def test_watch_raises_revision_compacted_with_oldest_revision() -> None:
     gone = 'event: compacted\ndata: {"oldest": 9, "end": "read anew"}\n\n'
     async with Stub([Stream(sent("4", 4, "a") + gone)]) as node, AsyncClient(node.url) as client:
         with pytest.raises(RevisionCompacted) as caught:
@@ -84,7 +84,7 @@ async def test_what_is_forgotten_is_raised_with_the_oldest_revision() -> None:
         assert caught.value.extra["oldest"] == 9
 
 
-async def test_events_are_read_whatever_their_size_and_line_ends() -> None:
+async def test_watch_parses_large_events_and_crlf_line_endings() -> None:
     long = "x" * 300_000
     text = (sent("4", 4, long) + sent("5", 5, "b", "delete", prev={"key": "b", "value": "old"})).replace(
         "\n", "\r\n"
@@ -100,14 +100,14 @@ async def test_events_are_read_whatever_their_size_and_line_ends() -> None:
         assert node.requests[0].query == {"prefix": "", "prev": "true", "timeout": ANY}
 
 
-async def test_a_watch_that_no_node_takes_fails_after_the_clients_timeout() -> None:
+async def test_streams_raise_unreachable_if_no_node_accepts_connection() -> None:
     async with AsyncClient("http://127.0.0.1:1", timeout=0.2) as client, asyncio.timeout(DEADLINE_S):
         for stream in (client.watch("k"), client.observe("e"), client.follow_instances("s")):
             with pytest.raises(Unreachable, match=r"127\.0\.0\.1:1"):
                 await anext(aiter(stream))
 
 
-async def test_a_view_outlives_a_cluster_that_is_gone_for_longer() -> None:
+async def test_view_recovers_from_outage_longer_than_client_timeout() -> None:
     def page(value: str) -> Answer:
         item = {"key": "k", "value": value, "create_revision": 1, "mod_revision": 1, "version": 1}
         return Answer({"items": [item], "cursor": None, "revision": 9})
@@ -118,31 +118,34 @@ async def test_a_view_outlives_a_cluster_that_is_gone_for_longer() -> None:
         AsyncClient(node.url, timeout=1) as client,
         client.view("") as view,
     ):
-        # It has given up watching, and reads again.
+        # The watch has timed out, and the view reloads its keys.
         await until(lambda: any(request.path == "/v1/kv" for request in node.requests[1:]))
         node.script = [page("after"), Stream("", ends=False)]
         await until(lambda: view.value("k") == b"after")
 
 
-async def test_what_is_no_stream_of_a_node_is_said_to_be_none() -> None:
+async def test_non_object_event_data_raises_invalid_response() -> None:
     async with Stub([Stream("id: 4\ndata: 7\n\n")]) as node, AsyncClient(node.url) as client:
         with pytest.raises(InvalidResponse, match="isn't a JSON object"):
             await read(client, 1, key="a")
 
 
 @pytest.mark.parametrize("arguments", [{}, {"key": "a", "prefix": "b"}, {"key": "a", "start": "b"}])
-async def test_one_thing_is_watched(arguments: dict[str, str]) -> None:
+async def test_watch_requires_exactly_one_of_key_prefix_or_range(arguments: dict[str, str]) -> None:
     with pytest.raises(BadRequest, match="specify exactly one of key"):
         AsyncClient("http://127.0.0.1:1").watch(**arguments)  # type: ignore[arg-type]
 
 
-async def test_a_node_gives_up_before_the_client_does_and_so_can_say_that_there_is_no_quorum() -> None:
+async def test_watch_sends_server_timeout_shorter_than_client_wait() -> None:
+    """The node must time out first, so that it can report a missing quorum."""
     async with Stub([Stream(sent("1", 1, "a"), ends=False)]) as node, AsyncClient(node.url) as client:
         await read(client, 1, prefix="")
         assert int(node.requests[0].query["timeout"].removesuffix("ms")) < 5_000, "the client waits so long"
 
 
-async def test_other_tasks_run_while_a_large_revision_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_watch_yields_to_event_loop_while_reading_large_revision(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     loop = asyncio.get_running_loop()
     convert = watches._parse_event
     size = 2_000

@@ -1,4 +1,4 @@
-"""Both clients, and all objects that they return, have the same attributes. Every call takes a timeout."""
+"""Tests for API parity between the blocking and async clients, and for per-call timeouts."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ASYNC_TYPES = [
     AsyncImportApi,
     *(getattr(raftkv, name) for name in raftkv.__all__ if name.startswith("Async")),
 ]
-KINDS = {each.__name__.removeprefix("Async"): each for each in ASYNC_TYPES}
+KINDS = {cls.__name__.removeprefix("Async"): cls for cls in ASYNC_TYPES}
 
 # These have no ``timeout``, although they are coroutines.
 WITHOUT_TIMEOUT = {
@@ -34,7 +34,7 @@ WITHOUT_TIMEOUT = {
     *("SnapshotDownload.read", "SnapshotDownload.close"),
 }
 
-# These are the arguments of all calls, by the name of the parameter.
+# Arguments for all calls, by parameter name.
 ARGUMENTS: dict[str, Any] = {
     **dict.fromkeys(("key", "prefix", "name", "election", "service", "value", "id", "method", "group"), "a"),
     **dict.fromkeys(("lease", "revision", "after", "limit", "count", "rate", "shard", "to", "since"), 1),
@@ -63,7 +63,7 @@ PROBES = {"Nodes.health", "Nodes.status"}
 # Their ``timeout`` says how long they wait for other processes, so their node doesn't hang.
 WAIT_FOR_OTHERS = {"Barrier.wait", "Partitions.changed"}
 
-# These calls are about something that was begun before.
+# These methods need an object that is already started or acquired.
 BEGUN = {"release", "proclaim", "stop", "end", "wait_lost", "wait_for", "changed"}
 TIMEOUT_S = 3.0
 
@@ -75,13 +75,13 @@ def public(thing: object) -> set[str]:
 def call(function: Any, **more: Any) -> Any:
     parameters = inspect.signature(function).parameters.values()
     required = [
-        each.name for each in parameters if each.default is each.empty and not str(each).startswith("*")
+        param.name for param in parameters if param.default is param.empty and not str(param).startswith("*")
     ]
     return function(**{name: ARGUMENTS[name] for name in required if name not in more}, **more)
 
 
 def objects_of(client: Any) -> dict[str, Any]:
-    """Returns an object of each type that a client has without a request, by its blocking name."""
+    """Return an object of each type that a client creates without a request, by blocking type name."""
     factories = "txn view kept_lease lock read_write_lock campaign register partitions barrier queue"
     made = [call(getattr(client, name)) for name in (*factories.split(), "rate_limiter")]
     groups = [each for name, each in vars(client).items() if not name.startswith("_")]
@@ -91,8 +91,8 @@ def objects_of(client: Any) -> dict[str, Any]:
 
 def calls() -> Iterator[str]:
     for kind, async_type in KINDS.items():
-        for name, each in inspect.getmembers(async_type):
-            waits = inspect.iscoroutinefunction(each) or inspect.isasyncgenfunction(each)
+        for name, member in inspect.getmembers(async_type):
+            waits = inspect.iscoroutinefunction(member) or inspect.isasyncgenfunction(member)
             if waits and not name.startswith("_"):
                 yield f"{kind}.{name}"
 
@@ -101,33 +101,36 @@ def parameters(function: Any) -> list[tuple[str, object, object]]:
     return [(each.name, each.kind, each.default) for each in inspect.signature(function).parameters.values()]
 
 
-async def test_both_clients_have_the_same_attributes(loop: MemoryLoop) -> None:
+async def test_blocking_and_async_types_have_same_attributes_and_parameters(loop: MemoryLoop) -> None:
     async with RestNode(loop) as node, AsyncClient(node.url) as client:
-        ours = objects_of(client)
-        await ours["Queue"].put("a")
-        ours["Job"] = await ours["Queue"].get()
-        ours["SnapshotDownload"] = await client.snapshots.download()
-        await ours["SnapshotDownload"].close()
-        await ours["Job"].ack()
+        async_api = objects_of(client)
+        await async_api["Queue"].put("a")
+        async_api["Job"] = await async_api["Queue"].get()
+        async_api["SnapshotDownload"] = await client.snapshots.download()
+        await async_api["SnapshotDownload"].close()
+        await async_api["Job"].ack()
     with Client(node.url) as blocking:
-        theirs = objects_of(blocking)
-    theirs |= {
-        kind: getattr(raftkv, kind)(CoroutineRunner(), ours[kind]) for kind in ("Job", "SnapshotDownload")
+        sync_api = objects_of(blocking)
+    sync_api |= {
+        kind: getattr(raftkv, kind)(CoroutineRunner(), async_api[kind])
+        for kind in ("Job", "SnapshotDownload")
     }
-    assert set(ours) == set(theirs) == set(KINDS)
+    assert set(async_api) == set(sync_api) == set(KINDS)
 
     # ``contextlib.aclosing`` needs this other name of ``close``.
-    different = {f"{kind}.{name}" for kind in KINDS for name in public(ours[kind]) ^ public(theirs[kind])}
+    different = {
+        f"{kind}.{name}" for kind in KINDS for name in public(async_api[kind]) ^ public(sync_api[kind])
+    }
     assert different == {"Watch.aclose"}
 
     for kind in KINDS:
-        for name in public(ours[kind]) & public(theirs[kind]):
-            if inspect.isfunction(method := getattr(type(ours[kind]), name, None)):
-                assert parameters(method) == parameters(getattr(type(theirs[kind]), name)), (kind, name)
+        for name in public(async_api[kind]) & public(sync_api[kind]):
+            if inspect.isfunction(method := getattr(type(async_api[kind]), name, None)):
+                assert parameters(method) == parameters(getattr(type(sync_api[kind]), name)), (kind, name)
 
 
 @pytest.mark.parametrize("name", sorted(set(calls()) - WITHOUT_TIMEOUT))
-async def test_a_call_ends_at_its_timeout(loop: MemoryLoop, name: str) -> None:
+async def test_stalled_call_honors_per_call_timeout(loop: MemoryLoop, name: str) -> None:
     kind, method = name.split(".")
     async with RestNode(loop) as node, AsyncClient(node.url, timeout=100) as client:
         objects = objects_of(client)
@@ -150,7 +153,7 @@ async def test_a_call_ends_at_its_timeout(loop: MemoryLoop, name: str) -> None:
         assert TIMEOUT_S / 2 <= loop.time() - began_s < 2.1 * TIMEOUT_S
 
 
-async def test_a_poll_of_a_watch_loses_no_change(loop: MemoryLoop) -> None:
+async def test_watch_poll_timeout_loses_no_events(loop: MemoryLoop) -> None:
     async with RestNode(loop) as node, AsyncClient(node.url) as client:
         async with client.watch(prefix="") as watch:
             assert await watch.poll(1) is None
@@ -168,7 +171,7 @@ async def test_a_poll_of_a_watch_loses_no_change(loop: MemoryLoop) -> None:
             await watch.poll(1)
 
 
-async def test_the_timeout_of_an_acquire_also_limits_a_wait_that_has_no_limit(loop: MemoryLoop) -> None:
+async def test_acquire_timeout_limits_waiting_unless_wait_is_given(loop: MemoryLoop) -> None:
     async with RestNode(loop) as node, AsyncClient(node.url) as client, client.lock("a"):
         limiter = client.rate_limiter("a", rate=1, per=600)
         await limiter.acquire()

@@ -1,4 +1,4 @@
-"""A suspend of the machine counts wherever a client decides that something is still held or fresh."""
+"""Tests that time spent in system suspend counts toward lease expiry, staleness and retry limits."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ TTL_S = 60
 GRANTED = Answer({"lease": 7, "ttl_ms": TTL_S * 1000})
 
 
-async def test_a_lock_is_lost_at_once(client: AsyncClient, clock: SimpleNamespace) -> None:
+async def test_lock_is_lost_immediately_after_suspend_of_full_ttl(
+    client: AsyncClient, clock: SimpleNamespace
+) -> None:
     async def hold() -> None:
         async with client.lock("name", ttl=TTL_S) as lock:
             await asyncio.sleep(0.1)
@@ -30,7 +32,7 @@ async def test_a_lock_is_lost_at_once(client: AsyncClient, clock: SimpleNamespac
         await hold()
 
 
-async def test_a_short_suspend_brings_the_renewal_forward(
+async def test_short_suspend_triggers_early_lease_renewal(
     client: AsyncClient, clock: SimpleNamespace
 ) -> None:
     async with client.kept_lease(TTL_S) as lease:
@@ -42,7 +44,7 @@ async def test_a_short_suspend_brings_the_renewal_forward(
         assert not lease.lost
 
 
-async def test_the_time_before_the_first_turn_counts_toward_the_first_renewal(
+async def test_lease_survives_short_suspend_before_renewal_task_starts(
     client: AsyncClient, clock: SimpleNamespace
 ) -> None:
     async with client.kept_lease(TTL_S) as lease:
@@ -51,7 +53,7 @@ async def test_the_time_before_the_first_turn_counts_toward_the_first_renewal(
         assert not lease.lost
 
 
-async def test_a_renewal_without_an_answer_is_given_up(clock: SimpleNamespace) -> None:
+async def test_suspend_during_hung_renewal_marks_lease_lost(clock: SimpleNamespace) -> None:
     async with Stub([GRANTED, HANGS]) as node, AsyncClient(node.url, learn=False) as client:
         lease = client.kept_lease(TTL_S)
         await lease.start()
@@ -60,7 +62,9 @@ async def test_a_renewal_without_an_answer_is_given_up(clock: SimpleNamespace) -
         assert await lease.wait_lost(2 * SUSPEND_CHECK_INTERVAL_S)
 
 
-async def test_an_old_spare_lease_is_not_used(client: AsyncClient, clock: SimpleNamespace) -> None:
+async def test_spare_lease_is_not_used_after_long_suspend(
+    client: AsyncClient, clock: SimpleNamespace
+) -> None:
     for _ in range(2):
         async with client.lock("name", ttl=TTL_S):
             pass
@@ -70,7 +74,9 @@ async def test_an_old_spare_lease_is_not_used(client: AsyncClient, clock: Simple
         assert lock.lease != spare.lease
 
 
-async def test_a_job_is_lost_at_once(client: AsyncClient, clock: SimpleNamespace) -> None:
+async def test_job_is_lost_immediately_after_suspend_of_full_ttl(
+    client: AsyncClient, clock: SimpleNamespace
+) -> None:
     queue = client.queue("name", ttl=TTL_S)
     await queue.put("value")
     job = await queue.get()
@@ -78,7 +84,9 @@ async def test_a_job_is_lost_at_once(client: AsyncClient, clock: SimpleNamespace
     assert job.lost
 
 
-async def test_partitions_are_reported_as_lost(client: AsyncClient, clock: SimpleNamespace) -> None:
+async def test_partitions_are_reported_lost_after_suspend_of_full_ttl(
+    client: AsyncClient, clock: SimpleNamespace
+) -> None:
     async with client.partitions("name", 1, ttl=TTL_S) as partitions:
         assert await partitions.round()
         changing = asyncio.ensure_future(partitions.changed(2 * SUSPEND_CHECK_INTERVAL_S + 1))
@@ -92,7 +100,7 @@ async def test_partitions_are_reported_as_lost(client: AsyncClient, clock: Simpl
         assert clock.monotonic() - began_s <= SUSPEND_CHECK_INTERVAL_S
 
 
-async def test_a_view_is_current_again_once_it_hears_from_a_node(
+async def test_view_is_stale_after_suspend_until_next_update(
     client: AsyncClient, clock: SimpleNamespace
 ) -> None:
     async with client.view("") as view:
@@ -103,14 +111,16 @@ async def test_a_view_is_current_again_once_it_hears_from_a_node(
         assert view.is_current
 
 
-async def test_the_time_of_the_cluster_goes_on(client: AsyncClient, clock: SimpleNamespace) -> None:
+async def test_cluster_time_estimate_includes_suspended_time(
+    client: AsyncClient, clock: SimpleNamespace
+) -> None:
     before_s = await client._clock.fetch_time()
     clock.suspended_s += 3600
     assert client._clock.now() == pytest.approx(before_s + 3600, abs=1)
 
 
 @pytest.mark.parametrize("answer", [LOST, HANGS], ids=["in a pause", "in an attempt"])
-async def test_a_write_is_not_repeated_after_its_key_may_be_forgotten(
+async def test_write_is_not_retried_after_suspend_exceeds_idempotency_window(
     clock: SimpleNamespace, answer: str
 ) -> None:
     async with Stub([answer]) as node, AsyncClient(node.url, learn=False, timeout=100) as client:

@@ -1,4 +1,4 @@
-"""Views with callbacks, with a cache file, and while the cluster is down."""
+"""Tests for views: callbacks, cache files, waiting for revisions, and outages."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ def page(value: str) -> Answer:
     return Answer({"items": [item], "cursor": None, "revision": 9})
 
 
-async def test_concurrent_starts_make_one_watch_and_coroutines_are_awaited(
+async def test_concurrent_view_starts_create_one_watch_and_await_async_callback(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     seen = []
 
-    async def note(items: dict[str, Item]) -> None:
+    async def record(items: dict[str, Item]) -> None:
         seen.append(items["k"].text)
 
     async with Stub([page("v"), page("v"), OPEN]) as node, AsyncClient(node.url) as client:
         view = client.view("")
-        view.on_change(note)
+        view.on_change(record)
         followers = []
         monkeypatch.setattr(view, "_follow_changes", lambda: followers.append(True) or asyncio.Event().wait())
         await asyncio.gather(view.start(), view.start())
@@ -45,7 +45,7 @@ async def test_concurrent_starts_make_one_watch_and_coroutines_are_awaited(
     assert (seen, followers) == (["v"], [True])
 
 
-async def test_a_view_is_not_current_while_it_looks_for_a_node() -> None:
+async def test_view_is_not_current_while_reconnecting() -> None:
     script = [page("old"), Stream(sent("10", 10, "k")), DOWN]
     async with Stub(script) as node, AsyncClient(node.url) as client, client.view("") as view:
         assert view.is_current
@@ -55,7 +55,7 @@ async def test_a_view_is_not_current_while_it_looks_for_a_node() -> None:
         await until(lambda: view.is_current)
 
 
-async def test_the_cache_file_is_private_and_follows_the_changes(tmp_path: Path) -> None:
+async def test_cache_file_is_owner_only_and_contains_latest_changes(tmp_path: Path) -> None:
     path = tmp_path / "cache"
     path.write_text("readable by all")
     script = [page("old"), Stream(sent("10", 10, "new"), ends=False)]
@@ -65,7 +65,7 @@ async def test_the_cache_file_is_private_and_follows_the_changes(tmp_path: Path)
     assert (stat.S_IMODE(path.stat().st_mode), os.listdir(tmp_path)) == (0o600, ["cache"])  # noqa: PTH208
 
 
-async def test_a_view_starts_from_its_cache_and_then_reads_everything(tmp_path: Path) -> None:
+async def test_view_starts_from_cache_during_outage_and_reloads_afterwards(tmp_path: Path) -> None:
     ViewCacheFile(tmp_path / "cache", "").write(OLD, 100)
     async with (
         Stub([DOWN]) as node,
@@ -78,7 +78,7 @@ async def test_a_view_starts_from_its_cache_and_then_reads_everything(tmp_path: 
         assert view.revision == 9
 
 
-async def test_a_cache_does_not_hide_a_refusal(tmp_path: Path) -> None:
+async def test_view_start_raises_permission_denied_despite_cache(tmp_path: Path) -> None:
     ViewCacheFile(tmp_path / "cache", "").write(OLD, 1)
     async with Stub([problem(403, "permission_denied")]) as node, AsyncClient(node.url) as client:
         with pytest.raises(PermissionDenied):
@@ -88,7 +88,9 @@ async def test_a_cache_does_not_hide_a_refusal(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "content", [None, "", "[]", '{"format": 1, "prefix": "x", "revision": 1, "items": []}']
 )
-async def test_an_unusable_cache_is_no_cache(tmp_path: Path, content: str | None) -> None:
+async def test_view_start_fails_during_outage_if_cache_is_missing_or_invalid(
+    tmp_path: Path, content: str | None
+) -> None:
     if content is not None:
         (tmp_path / "cache").write_text(content)
     async with AsyncClient(NOWHERE) as client:
@@ -96,7 +98,7 @@ async def test_an_unusable_cache_is_no_cache(tmp_path: Path, content: str | None
             await client.view("", cache=tmp_path / "cache").start()
 
 
-def test_a_failed_write_leaves_the_former_cache(
+def test_failed_cache_write_preserves_previous_file_and_logs_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     cache = ViewCacheFile(tmp_path / "cache", b"\xff")
@@ -109,12 +111,12 @@ def test_a_failed_write_leaves_the_former_cache(
     assert caplog.text.count("can't be written") == 1
 
 
-def test_a_view_that_has_not_started_is_never_empty() -> None:
+def test_reading_unstarted_view_raises_runtime_error() -> None:
     with pytest.raises(RuntimeError, match="not started"):
         AsyncClient(NOWHERE).view("").get("k")
 
 
-async def test_a_wait_for_a_write_that_changed_nothing_is_short(client: AsyncClient) -> None:
+async def test_wait_for_revision_of_no_op_write_returns_promptly(client: AsyncClient) -> None:
     async with client.view("config/") as view:
         for _ in range(2):
             await client.put("elsewhere", "v")
@@ -123,7 +125,7 @@ async def test_a_wait_for_a_write_that_changed_nothing_is_short(client: AsyncCli
         await view.wait_for((await client.put("config/k", "v")).revision, 0.1)
 
 
-async def test_a_wait_for_a_future_revision_reads_the_keys_only_once() -> None:
+async def test_wait_for_future_revision_reloads_keys_only_once() -> None:
     script = [page("v"), OPEN, page("v"), OPEN]
     async with Stub(script) as node, AsyncClient(node.url, learn=False) as client, client.view("") as view:
         with pytest.raises(TimeoutError):
@@ -132,13 +134,13 @@ async def test_a_wait_for_a_future_revision_reads_the_keys_only_once() -> None:
 
 
 @pytest.mark.parametrize("method", ["items", "values", "keys", "__iter__"])
-async def test_a_loop_over_a_view_survives_deletions(client: AsyncClient, method: str) -> None:
+async def test_view_iteration_tolerates_concurrent_deletions(client: AsyncClient, method: str) -> None:
     await client.batch([Put(key, "v") for key in "abc"])
     async with client.view("") as view:
         seen = []
-        for each in getattr(view, method)():
+        for element in getattr(view, method)():
             await view.wait_for((await client.delete_range(all_keys=True)).revision)
-            seen.append(each)
+            seen.append(element)
             with pytest.raises(KeyError):
                 view["a"]
             assert ("a" in view, view.get("a")) == (False, None)

@@ -1,4 +1,4 @@
-"""``AsyncClient`` sends frequent calls over a WebSocket, and their callers can't tell."""
+"""Tests for ``AsyncClient``'s transparent use of a WebSocket for frequent calls."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ async def outcomes(*calls: Awaitable[Any]) -> list[Any]:
 
 
 def hold_writes(node: RestNode) -> asyncio.Event:
-    """The node applies no write of a key with "slow" until the event is set."""
+    """Block writes of keys that contain "slow" until the returned event is set."""
     propose = node.service.propose
     released = asyncio.Event()
 
@@ -68,7 +68,7 @@ def hold_writes(node: RestNode) -> asyncio.Event:
     return released
 
 
-# -- a caller can't tell -------------------------------------------------------------------------------------
+# -- equivalence with REST -----------------------------------------------------------------------------------
 
 CARRIED: dict[str, Callable[[AsyncClient], Awaitable[Any]]] = {
     "put": lambda client: client.put(b"\xff/../a b//#?%", b"\xfe", content_type="image/png"),
@@ -102,14 +102,14 @@ OTHERS: dict[str, Callable[[AsyncClient], Awaitable[Any]]] = {
 
 
 @pytest.mark.parametrize("name", CARRIED | OTHERS)
-async def test_a_call_ends_as_it_would_over_rest(loop: MemoryLoop, name: str) -> None:
-    def seen(end: Any, url: str) -> object:
-        if isinstance(end, RaftkvError):
-            return type(end), end.status, end.detail.replace(url, ""), end.outcome, end.extra
-        assert not isinstance(end, Exception)
-        return end
+async def test_call_has_same_result_with_and_without_websocket(loop: MemoryLoop, name: str) -> None:
+    def normalize(result: Any, url: str) -> object:
+        if isinstance(result, RaftkvError):
+            return type(result), result.status, result.detail.replace(url, ""), result.outcome, result.extra
+        assert not isinstance(result, Exception)
+        return result
 
-    ends = []
+    runs = []
     for websocket in (False, True):
         async with (
             RestNode(loop, ROOMY_LIMITS) as node,
@@ -120,14 +120,14 @@ async def test_a_call_ends_as_it_would_over_rest(loop: MemoryLoop, name: str) ->
             await client.put("large", bytes(200_000))
             if websocket:
                 await relay.warm_up(lambda: client.get("k"))
-            found = [seen(*await outcomes((CARRIED | OTHERS)[name](client)), relay.url) for _ in range(2)]
+            got = [normalize(*await outcomes((CARRIED | OTHERS)[name](client)), relay.url) for _ in range(2)]
             assert name in OTHERS or bool(relay.requests) != websocket
             assert relay.handshakes == websocket
-            ends.append((found, (await client.page()).items))
-    assert ends[0] == ends[1]
+            runs.append((got, (await client.page()).items))
+    assert runs[0] == runs[1]
 
 
-async def test_a_node_gets_the_timeout_of_each_call(node: RestNode, relay: Relay) -> None:
+async def test_node_receives_same_timeouts_over_websocket_as_over_rest(node: RestNode, relay: Relay) -> None:
     async def timeouts_ms(client: AsyncClient) -> list[int]:
         node.service.timeouts_ms.clear()
         for timeout_s in (0.2, 1, 5, 600):
@@ -144,7 +144,7 @@ async def test_a_node_gets_the_timeout_of_each_call(node: RestNode, relay: Relay
 
 
 @pytest.mark.parametrize("timeout_s", [0.05, 0.3, 0.45, 3])
-async def test_a_write_without_an_answer_ends_at_its_timeout(
+async def test_unanswered_write_times_out_with_unknown_outcome(
     node: RestNode, client: AsyncClient, timeout_s: float
 ) -> None:
     released = hold_writes(node)
@@ -155,7 +155,7 @@ async def test_a_write_without_an_answer_ends_at_its_timeout(
     released.set()
 
 
-async def test_the_outcome_stays_unknown_after_a_lost_answer(
+async def test_outcome_stays_unknown_if_retry_fails_after_lost_response(
     node: RestNode, relay: Relay, client: AsyncClient
 ) -> None:
     relay.sockets[0].loses_answers = True
@@ -166,7 +166,7 @@ async def test_the_outcome_stays_unknown_after_a_lost_answer(
     assert (await outcomes(put))[0].outcome is Outcome.UNKNOWN
 
 
-async def test_no_call_waits_for_a_full_socket(
+async def test_call_is_not_blocked_by_socket_at_call_limit(
     node: RestNode, relay: Relay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(call_socket, "MAX_CALLS", 1)
@@ -179,12 +179,12 @@ async def test_no_call_waits_for_a_full_socket(
         await first
 
 
-async def test_cancelling_a_call_ends_its_wait_at_the_node(
+async def test_cancelling_lock_call_ends_server_side_wait(
     node: RestNode, relay: Relay, client: AsyncClient
 ) -> None:
     holder, *waiters = [(await client.grant(60)).lease for _ in range(3)]
     await client.locks.acquire("door", holder)
-    kept, cancelled = [asyncio.create_task(client.locks.acquire("door", each)) for each in waiters]
+    kept, cancelled = [asyncio.create_task(client.locks.acquire("door", lease)) for lease in waiters]
     await advance(100)
     began = now()
     await client.locks.release("door", holder)
@@ -197,7 +197,7 @@ async def test_cancelling_a_call_ends_its_wait_at_the_node(
 # -- opening -------------------------------------------------------------------------------------------------
 
 
-async def test_only_frequent_calls_open_a_socket(relay: Relay) -> None:
+async def test_infrequent_calls_do_not_open_websocket(relay: Relay) -> None:
     async with AsyncClient(relay.url, learn=False) as client:
         for _ in range(3):
             await client.get("k")
@@ -208,7 +208,7 @@ async def test_only_frequent_calls_open_a_socket(relay: Relay) -> None:
 
 
 @pytest.mark.parametrize("name", IMPOSTORS)
-async def test_only_the_first_message_of_a_node_opens_a_socket(relay: Relay, name: str) -> None:
+async def test_invalid_handshake_falls_back_to_rest_until_backoff_expires(relay: Relay, name: str) -> None:
     relay.impostor = IMPOSTORS[name]
     async with AsyncClient(relay.url, learn=False) as client:
         for count in range(1, round(CONNECT_TIMEOUT_S) + 5):
@@ -222,7 +222,7 @@ async def test_only_the_first_message_of_a_node_opens_a_socket(relay: Relay, nam
         await relay.warm_up(lambda: client.get("n"))
 
 
-async def test_a_server_that_is_no_node_cannot_fill_the_memory(relay: Relay) -> None:
+async def test_socket_is_closed_when_non_node_server_floods_messages(relay: Relay) -> None:
     relay.impostor = IMPOSTORS["101 and text"] + b"\x81\x02hi" * 20_000
     async with AsyncClient(relay.url, learn=False) as client:
         await client.get("k")
@@ -232,7 +232,7 @@ async def test_a_server_that_is_no_node_cannot_fill_the_memory(relay: Relay) -> 
 
 
 @pytest.mark.parametrize("scheme", ["http", "HTTP"])
-async def test_an_endpoint_may_have_a_prefix(node: RestNode, scheme: str) -> None:
+async def test_websocket_opens_for_endpoint_with_path_prefix(node: RestNode, scheme: str) -> None:
     async with (
         Relay(node.port, prefix="/store/a") as relay,
         AsyncClient(relay.url.replace("http", scheme), learn=False) as client,
@@ -241,7 +241,7 @@ async def test_an_endpoint_may_have_a_prefix(node: RestNode, scheme: str) -> Non
         assert client.endpoints == (relay.url,)
 
 
-async def test_no_socket_bypasses_the_proxy_of_the_environment(
+async def test_websocket_is_not_used_when_http_proxy_is_set(
     relay: Relay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In memory, all addresses are local, and requests ignore the proxy."""
@@ -254,7 +254,7 @@ async def test_no_socket_bypasses_the_proxy_of_the_environment(
 
 
 @pytest.mark.parametrize("websocket", [False, True])
-async def test_copies_of_a_client_keep_the_setting(relay: Relay, websocket: bool) -> None:
+async def test_client_copies_preserve_websocket_setting(relay: Relay, websocket: bool) -> None:
     client = AsyncClient(relay.url, learn=False, websocket=websocket)
     for copy in (pickle.loads(pickle.dumps(client)), client.with_endpoints(relay.url)):
         async with copy:
@@ -263,7 +263,7 @@ async def test_copies_of_a_client_keep_the_setting(relay: Relay, websocket: bool
     assert relay.handshakes == 2 * websocket
 
 
-async def test_an_open_socket_does_not_lead_out_of_a_tests_isolation(
+async def test_open_socket_does_not_bypass_endpoint_allowlist(
     node: RestNode, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(allowed_endpoints, "allowlist", "http://127.0.0.1:1")
@@ -276,19 +276,23 @@ async def test_an_open_socket_does_not_lead_out_of_a_tests_isolation(
 
 
 @pytest.mark.parametrize("fault", ["closed", "dropped", "answers lost"])
-async def test_a_broken_socket_fails_no_call(relay: Relay, client: AsyncClient, fault: str) -> None:
+async def test_calls_on_broken_socket_are_retried_and_applied_once(
+    relay: Relay, client: AsyncClient, fault: str
+) -> None:
     (socket,) = relay.sockets
-    socket.loses_calls, socket.loses_answers, began = fault != "answers lost", True, now()
+    socket.loses_calls = fault != "answers lost"
+    socket.loses_answers = True
+    began = now()
     if fault == "closed":
         asyncio.get_running_loop().call_later(0.01, socket.close)
     absent, *counts = await asyncio.gather(client.get("k"), *(client.increment("n") for _ in range(10)))
-    assert (absent, sorted(each.value for each in counts)) == (None, list(range(1, 11)))
+    assert (absent, sorted(count.value for count in counts)) == (None, list(range(1, 11)))
     assert now() - began == pytest.approx(0 if fault == "closed" else client.timeout_s / 2, abs=0.1)
     await relay.warm_up(lambda: client.get("n"))
     assert socket not in relay.sockets
 
 
-async def test_a_silent_socket_gets_no_further_calls(relay: Relay, client: AsyncClient) -> None:
+async def test_new_call_bypasses_stalled_socket(relay: Relay, client: AsyncClient) -> None:
     relay.sockets[0].drop()
     first = asyncio.create_task(client.get("k"))
     await advance(1000 * STALL_TIMEOUT_S + 10)
@@ -297,13 +301,13 @@ async def test_a_silent_socket_gets_no_further_calls(relay: Relay, client: Async
     await first
 
 
-async def test_a_socket_is_not_trusted_after_a_long_pause(relay: Relay, client: AsyncClient) -> None:
+async def test_long_idle_socket_is_not_reused(relay: Relay, client: AsyncClient) -> None:
     relay.sockets[0].drop()
     await advance(20_000)
     await client.get("k", timeout=0.1)
 
 
-async def test_a_silent_node_is_hedged(node: RestNode, relay: Relay) -> None:
+async def test_call_to_unresponsive_node_is_hedged_to_next_endpoint(node: RestNode, relay: Relay) -> None:
     async with with_socket(relay, node.url) as client:
         for link in relay.links:
             link.loses_answers = True
@@ -312,7 +316,7 @@ async def test_a_silent_node_is_hedged(node: RestNode, relay: Relay) -> None:
         assert (now() - began, relay.requests) == (pytest.approx(2, abs=0.05), [])
 
 
-async def test_writes_without_a_key_use_rest(relay: Relay) -> None:
+async def test_writes_without_idempotency_key_use_rest(relay: Relay) -> None:
     async with with_socket(relay, idempotent=False) as client:
         await client.put("keyed", "v", idempotency_key="mine")
         await client.put("plain", "v")
@@ -320,30 +324,36 @@ async def test_writes_without_a_key_use_rest(relay: Relay) -> None:
     assert relay.requests == ["PUT /v1/kv/plain", "POST /v1/txn"]
 
 
-async def test_a_socket_does_not_stay_with_a_node_that_has_no_quorum(loop: MemoryLoop, relay: Relay) -> None:
+async def test_socket_to_node_without_quorum_is_replaced(loop: MemoryLoop, relay: Relay) -> None:
     """A load balancer would send new connections to a healthy node."""
-    async with RestNode(loop) as cut_off:
-        healthy, relay.port = relay.port, cut_off.port
+    async with RestNode(loop) as partitioned:
+        healthy = relay.port
+        relay.port = partitioned.port
         async with with_socket(relay) as client:
-            relay.port, cut_off.service.barrier_error = healthy, NoQuorum("there is no leader")
+            relay.port = healthy
+            partitioned.service.barrier_error = NoQuorum("there is no leader")
             for link in relay.links:
                 if not link.is_socket:
                     link.close()
             await client.get("k")
-            asked = len(cut_off.service.by_lease)
+            read_count = len(partitioned.service.by_lease)
             await relay.warm_up(lambda: client.get("k"))
-            assert len(cut_off.service.by_lease) == asked
+            assert len(partitioned.service.by_lease) == read_count
 
 
-async def test_a_socket_follows_a_restored_cluster(node: RestNode, relay: Relay, client: AsyncClient) -> None:
-    former, node.service.cluster_id = node.service.cluster_id, "1111111111111111"
+async def test_socket_reconnects_to_restored_cluster(
+    node: RestNode, relay: Relay, client: AsyncClient
+) -> None:
+    former = node.service.cluster_id
+    node.service.cluster_id = "1111111111111111"
     await node.aclose()
     async with RestNode(node.loop, cluster_id=node.service.cluster_id) as restored:
-        restored.service.previous_cluster_ids, relay.port = (former,), restored.port
+        restored.service.previous_cluster_ids = (former,)
+        relay.port = restored.port
         await relay.warm_up(lambda: client.put("k", "v"))
 
 
-async def test_a_socket_has_the_current_token(account: Account) -> None:
+async def test_socket_is_reopened_with_renewed_token_after_expiry(account: Account) -> None:
     async with Relay(account.node.port) as relay, with_socket(relay, token=account.file) as client:
         await account.expire()
         with pytest.raises(Unauthenticated):
@@ -353,10 +363,10 @@ async def test_a_socket_has_the_current_token(account: Account) -> None:
         assert (relay.handshakes, len(relay.sockets)) == (2, 1)
 
 
-# -- bounds, and the end -------------------------------------------------------------------------------------
+# -- limits and closing --------------------------------------------------------------------------------------
 
 
-async def test_renewals_and_waits_do_not_queue_behind_a_full_socket(
+async def test_lease_renewal_and_lock_acquire_bypass_full_socket(
     node: RestNode, relay: Relay, client: AsyncClient
 ) -> None:
     # This burst lets the client's limit of calls grow to that of the socket.
@@ -370,11 +380,13 @@ async def test_renewals_and_waits_do_not_queue_behind_a_full_socket(
     await client.locks.acquire("door", lease.lease)
     assert now() - began < 0.01
     released.set()
-    assert sorted(each.value for each in await writes) == list(range(1, 1001))
+    assert sorted(result.value for result in await writes) == list(range(1, 1001))
     assert (len(relay.requests), relay.handshakes) == (2, 1)
 
 
-async def test_slow_calls_do_not_pile_up_sockets(node: RestNode, relay: Relay, client: AsyncClient) -> None:
+async def test_stalled_calls_open_at_most_max_sockets(
+    node: RestNode, relay: Relay, client: AsyncClient
+) -> None:
     released = hold_writes(node)
     writes = []
     for _ in range(3 * MAX_SOCKETS):
@@ -389,7 +401,7 @@ async def test_slow_calls_do_not_pile_up_sockets(node: RestNode, relay: Relay, c
     await until(lambda: len(relay.sockets) == 1)
 
 
-async def test_closing_ends_the_calls_and_the_client_can_open_again(
+async def test_close_aborts_pending_calls_and_client_can_reopen(
     node: RestNode, relay: Relay, client: AsyncClient
 ) -> None:
     holder, waiter = [(await client.grant(60)).lease for _ in range(2)]
@@ -404,7 +416,7 @@ async def test_closing_ends_the_calls_and_the_client_can_open_again(
         await relay.warm_up(lambda: client.get("k"))
 
 
-async def test_a_forgotten_client_closes_its_socket(relay: Relay) -> None:
+async def test_garbage_collected_client_closes_its_socket(relay: Relay) -> None:
     clients = [AsyncClient(relay.url, learn=False)]
     await relay.warm_up(lambda: clients[0].get("k"))
     clients.clear()
@@ -413,9 +425,9 @@ async def test_a_forgotten_client_closes_its_socket(relay: Relay) -> None:
     assert relay.sockets == []
 
 
-async def test_a_burst_of_a_new_client_moves_to_the_socket_once_it_is_open(node: RestNode) -> None:
+async def test_initial_burst_of_calls_moves_to_socket_once_open(node: RestNode) -> None:
     async with AsyncClient(node.url, learn=False) as client:
         carried = CarriedCalls(client)
         counts = await asyncio.gather(*(client.increment("n") for _ in range(1000)))
-    assert sorted(each.value for each in counts) == list(range(1, 1001))
+    assert sorted(count.value for count in counts) == list(range(1, 1001))
     assert carried.count > 700

@@ -1,4 +1,4 @@
-"""The idempotency keys of clients: writes are applied once, and the keys are forgotten soon."""
+"""Tests for the client's idempotency keys: generation, client id rotation and safe retries."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
 
 
 def parsed(key: str) -> SequencedKey:
-    found = parse_sequenced_key(key)
-    assert found is not None
-    return found
+    sequenced_key = parse_sequenced_key(key)
+    assert sequenced_key is not None
+    return sequenced_key
 
 
-def test_a_key_says_which_writes_are_settled() -> None:
+def test_key_low_watermark_is_sequence_number_of_oldest_pending_write() -> None:
     keys = IdempotencyKeyGenerator(generate_gap=lambda: 100, clock=lambda: 0.0)
     with keys.allocate_key() as first, keys.allocate_key() as second:
         pass
@@ -35,12 +35,12 @@ def test_a_key_says_which_writes_are_settled() -> None:
             pass
         with keys.allocate_key() as fifth:
             pass
-    said = [(parsed(each).seq, parsed(each).low_watermark) for each in (first, second, third, fourth, fifth)]
-    assert said == [(1, 1), (2, 1), (103, 103), (104, 103), (105, 103)]
-    assert len({parsed(each).client for each in (first, fifth)}) == 1
+    pairs = [(parsed(key).seq, parsed(key).low_watermark) for key in (first, second, third, fourth, fifth)]
+    assert pairs == [(1, 1), (2, 1), (103, 103), (104, 103), (105, 103)]
+    assert len({parsed(key).client for key in (first, fifth)}) == 1
 
 
-def test_a_write_that_hangs_holds_up_no_others() -> None:
+def test_client_id_rotates_when_hung_write_exhausts_sequence_window() -> None:
     keys = IdempotencyKeyGenerator()
     with keys.allocate_key() as hangs:
         for _ in range(MAX_SEQ_WINDOW + 10):
@@ -51,7 +51,7 @@ def test_a_write_that_hangs_holds_up_no_others() -> None:
         assert parsed(key).low_watermark == parsed(key).seq
 
 
-def test_a_forked_process_is_another_client() -> None:
+def test_forked_process_gets_new_client_id() -> None:
     keys = IdempotencyKeyGenerator()
     with keys.allocate_key() as parents:
         keys.after_fork()
@@ -59,7 +59,7 @@ def test_a_forked_process_is_another_client() -> None:
             assert parsed(childs).client != parsed(parents).client
 
 
-def test_copies_of_a_process_keep_the_id_but_use_other_numbers() -> None:
+def test_cloned_generators_keep_client_id_but_use_distinct_sequence_numbers() -> None:
     keys = IdempotencyKeyGenerator(clock=lambda: 0.0)
     with keys.allocate_key() as original:
         pass
@@ -72,14 +72,14 @@ def test_copies_of_a_process_keep_the_id_but_use_other_numbers() -> None:
 
 
 def ids_of(keys: IdempotencyKeyGenerator, writes: int) -> set[str]:
-    found = set()
+    client_ids = set()
     for _ in range(writes):
         with keys.allocate_key() as key:
-            found.add(parsed(key).client)
-    return found
+            client_ids.add(parsed(key).client)
+    return client_ids
 
 
-def test_an_id_lasts_until_its_numbers_are_used_up() -> None:
+def test_client_id_is_kept_until_sequence_numbers_are_exhausted() -> None:
     assert len(ids_of(IdempotencyKeyGenerator(clock=count().__next__), 20_000)) == 1
     assert (
         len(ids_of(IdempotencyKeyGenerator(generate_gap=lambda: MAX_SEQ // 2 - 1, clock=count().__next__), 6))
@@ -87,32 +87,32 @@ def test_an_id_lasts_until_its_numbers_are_used_up() -> None:
     )
 
 
-def test_a_busy_client_keeps_its_id_for_longer() -> None:
-    """Once the nodes have forgotten an id, a paused node could apply one of its writes again."""
+def test_busy_client_keeps_same_id_for_40000_writes() -> None:
+    """Once the nodes have evicted a client id, a paused node could apply one of its writes again."""
     assert len(ids_of(IdempotencyKeyGenerator(clock=count(0, 0.001).__next__), 40_000)) == 1
 
 
 @pytest.mark.parametrize(("pause_s", "ids"), [(299, 1), (300, 3)])
-def test_only_a_long_pause_leads_to_a_new_id(pause_s: int, ids: int) -> None:
+def test_client_id_rotates_after_300_idle_seconds(pause_s: int, ids: int) -> None:
     assert len(ids_of(IdempotencyKeyGenerator(clock=count(0, pause_s).__next__), 3)) == ids
 
 
-def test_a_pause_during_a_write_leads_to_a_new_id_once_a_minute() -> None:
-    """A copy can't skip numbers then."""
+def test_pauses_with_pending_writes_rotate_client_id_once_per_minute() -> None:
+    """A cloned process can't skip sequence numbers while a write is pending."""
     keys = IdempotencyKeyGenerator(clock=count().__next__)
     with ExitStack() as writes:
         ids = [parsed(writes.enter_context(keys.allocate_key())).client for _ in range(62)]
     assert list(Counter(ids).values()) == [1, 60, 1]
 
 
-async def test_a_write_that_a_copy_has_overtaken_is_made_under_a_new_id() -> None:
+async def test_write_is_retried_with_new_client_id_after_key_released() -> None:
     script = [problem(409, "key_released"), PUT]
     async with Stub(script) as node, AsyncClient(node.url, learn=False) as client:
         assert (await client.put("k", "v")).revision == 7
-        assert len({parsed(each.headers["Idempotency-Key"]).client for each in node.requests}) == 2
+        assert len({parsed(request.headers["Idempotency-Key"]).client for request in node.requests}) == 2
 
 
-async def test_a_write_that_may_have_arrived_is_never_made_under_a_new_id() -> None:
+async def test_possibly_applied_write_is_not_retried_with_new_client_id() -> None:
     script = [LOST, problem(409, "key_released"), PUT]
     async with Stub(script) as node, AsyncClient(node.url, learn=False) as client:
         with pytest.raises(Unreachable, match="a copy of this process") as failed:
@@ -124,7 +124,7 @@ async def test_a_write_that_may_have_arrived_is_never_made_under_a_new_id() -> N
         assert other.client != lost.client
 
 
-async def test_what_was_given_up_is_settled_too() -> None:
+async def test_low_watermark_advances_past_timed_out_write() -> None:
     async with Stub([LOST]) as node, AsyncClient(node.url, learn=False) as client:
         with pytest.raises(Exception, match="may have happened"):
             await client.put("k", "v", timeout=1)
@@ -134,7 +134,7 @@ async def test_what_was_given_up_is_settled_too() -> None:
         assert last.seq == last.low_watermark > 1
 
 
-async def test_a_write_is_not_sent_again_when_its_key_may_be_forgotten(
+async def test_write_retries_stop_at_max_retry_time_despite_longer_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert idempotency.MAX_RETRY_S == 300
@@ -147,14 +147,14 @@ async def test_a_write_is_not_sent_again_when_its_key_may_be_forgotten(
         assert 20 <= loop.time() - began_s < 30
 
 
-async def test_no_room_for_a_users_key_is_told_at_once() -> None:
+async def test_too_many_idempotency_keys_is_not_retried_for_user_supplied_key() -> None:
     async with Stub([problem(429, "too_many_idempotency_keys")]) as node, AsyncClient(node.url) as client:
         with pytest.raises(TooManyIdempotencyKeys):
             await client.put("k", "v", idempotency_key="mine")
         assert len(node.requests) == 1
 
 
-async def test_results_that_were_not_kept() -> None:
+async def test_response_without_results_raises_results_not_kept_with_applied_outcome() -> None:
     answer = Answer({"revision": 7, "succeeded": True, "results": None, "detail": "done at revision 7"})
     async with Stub([answer]) as node, AsyncClient(node.url) as client:
         with pytest.raises(ResultsNotKept, match="done at revision 7") as caught:
@@ -163,12 +163,12 @@ async def test_results_that_were_not_kept() -> None:
         assert caught.value.extra == {"revision": 7, "succeeded": True}
 
 
-async def test_a_large_prefix_is_deleted_in_pages() -> None:
+async def test_expensive_prefix_delete_is_paged_with_distinct_idempotency_keys() -> None:
     pages = [Answer({"deleted": 3, "more": more, "revision": 7 + more}) for more in (True, True, False)]
     async with Stub([problem(413, "too_costly"), *pages]) as node, AsyncClient(node.url) as client:
-        told: list[int] = []
-        done = await client.delete_prefix("jobs/", on_page=told.append)
-        assert (done.deleted, done.revision, told) == (9, 7, [3, 3, 3])
+        page_counts: list[int] = []
+        done = await client.delete_prefix("jobs/", on_page=page_counts.append)
+        assert (done.deleted, done.revision, page_counts) == (9, 7, [3, 3, 3])
         assert {request.query["prefix"] for request in node.requests} == {"jobs/"}
         assert [request.query.get("limit") for request in node.requests] == [None, "1000", "1000", "1000"]
         assert len({request.headers["Idempotency-Key"] for request in node.requests}) == 4

@@ -1,4 +1,4 @@
-"""Schedules and tokens go by the median of the members' clocks, whatever the clock of their host says."""
+"""Tests that schedules and tokens use the median of the members' clocks instead of the host's clock."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ EPOCH_S = 1_800_000_000
 
 
 def set_clocks(monkeypatch: pytest.MonkeyPatch, errors_s: dict[str, float]) -> None:
-    """The clocks of nodes that start from now on follow the virtual time. ``errors_s``: by their ids."""
+    """Make newly started nodes follow virtual time, with the skew in ``errors_s`` for each node id."""
     create = OsEnvironment.__init__
     loop = asyncio.get_running_loop()
     start_s = loop.time()
@@ -46,7 +46,7 @@ async def next_due(url: str, within_s: float = 5) -> float:
 
 
 @pytest.mark.parametrize("error_s", [DAY_S, pytest.param(-DAY_S, marks=pytest.mark.deep)])
-async def test_a_wrong_host_at_a_wrong_member_runs_the_right_instants(
+async def test_schedule_uses_cluster_time_despite_skewed_client_and_node_clocks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, error_s: int
 ) -> None:
     set_clocks(monkeypatch, {"n1": error_s})
@@ -61,7 +61,9 @@ async def test_a_wrong_host_at_a_wrong_member_runs_the_right_instants(
     assert "This host's clock is 86" in caplog.text
 
 
-async def test_a_client_tells_the_clusters_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_now_returns_cluster_time_in_utc(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     set_clocks(monkeypatch, {})
     async with running(tmp_path, size=1) as cluster, AsyncClient(cluster.nodes[0].url) as client:
         now = await client.now()
@@ -70,7 +72,7 @@ async def test_a_client_tells_the_clusters_time(tmp_path: Path, monkeypatch: pyt
 
 
 @pytest.mark.deep
-async def test_a_member_that_is_alone_does_not_tell_the_time(tmp_path: Path) -> None:
+async def test_member_restarted_without_quorum_reports_no_wall_time(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         await cluster.leader()
         for node in cluster.nodes:
@@ -81,7 +83,7 @@ async def test_a_member_that_is_alone_does_not_tell_the_time(tmp_path: Path) -> 
         assert (await cluster.running_status(alone))["wall_ms"] is None
 
 
-async def test_a_schedule_says_that_it_pauses_after_the_clocks_were_set_back(
+async def test_schedule_pauses_and_logs_after_clocks_are_set_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     errors_s = {"n1": float(DAY_S)}
@@ -122,7 +124,7 @@ async def test_schedule_stalled_by_clock_jump_is_late_until_it_resumes(
 
 
 @pytest.mark.parametrize("error_s", [DAY_S, -DAY_S])
-async def test_token_expiry_ignores_one_wrong_clock(
+async def test_token_expiry_is_unaffected_by_one_skewed_node_clock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error_s: int
 ) -> None:
     token_file = tmp_path / "root.token"
@@ -144,7 +146,7 @@ async def test_token_expiry_ignores_one_wrong_clock(
             await asyncio.sleep(5)
 
 
-async def test_the_clock_asks_seldom_and_counts_on_during_an_outage() -> None:
+async def test_cluster_clock_extrapolates_between_refreshes_and_during_outage() -> None:
     answers: list[int | None] = [None, 1_000_000, 5_000_000]
 
     async def status(**_: object) -> NodeStatus:
@@ -153,10 +155,10 @@ async def test_the_clock_asks_seldom_and_counts_on_during_an_outage() -> None:
         return {"wall_ms": answers.pop(0)}
 
     clock = ClusterWallClock(EventLoopRuntime(), status)
-    found = []
+    times = []
     with pytest.raises(NoQuorum):
         await clock.fetch_time()
     for pause_s in (0, 1, REFRESH_INTERVAL_S, 60):
         await asyncio.sleep(pause_s)
-        found.append(await clock.fetch_time())
-    assert found == pytest.approx([1000, 1001, 5000, 5060])
+        times.append(await clock.fetch_time())
+    assert times == pytest.approx([1000, 1001, 5000, 5060])

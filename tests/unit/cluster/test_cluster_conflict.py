@@ -1,4 +1,4 @@
-"""A node that has bootstrapped a second cluster by mistake stops when its original cluster connects."""
+"""Tests for stopping a node that accidentally bootstrapped a second cluster, once the original connects."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def survives_foreign_hello(cluster: Cluster, node: Node, receiver: str = "
     return node.alive
 
 
-async def test_first_node_with_empty_disk_stops_and_can_rejoin(tmp_path: Path) -> None:
+async def test_bootstrap_node_restarted_with_empty_disk_stops_and_can_rejoin(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         n2, _ = await grow(cluster, "n2", "n3")
@@ -58,7 +58,7 @@ async def test_first_node_with_empty_disk_stops_and_can_rejoin(tmp_path: Path) -
         assert (await cluster.get(n1, "key")).raw == b"original"
 
 
-async def test_node_stays_stopped_and_keeps_its_data_until_overridden(tmp_path: Path) -> None:
+async def test_node_keeps_data_but_does_not_start_until_conflict_marker_is_deleted(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         await cluster.put(n1, "key", "new")
@@ -76,7 +76,7 @@ async def test_node_stays_stopped_and_keeps_its_data_until_overridden(tmp_path: 
         assert (await cluster.get(n1, "key")).raw == b"new"
 
 
-async def test_node_stops_even_if_marker_cannot_be_written(tmp_path: Path) -> None:
+async def test_node_stops_even_if_conflict_marker_cannot_be_written(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         (n1.data_dir / CONFLICT_MARKER_NAME).mkdir()
@@ -85,12 +85,12 @@ async def test_node_stops_even_if_marker_cannot_be_written(tmp_path: Path) -> No
         assert "Writing that file failed" in n1.messages()[-1]
 
 
-async def test_hello_for_another_id_does_not_stop_node(tmp_path: Path) -> None:
+async def test_foreign_cluster_hello_for_other_node_id_does_not_stop_node(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         assert await survives_foreign_hello(cluster, cluster.nodes[0], receiver="n7")
 
 
-async def test_node_that_has_had_a_peer_does_not_stop(tmp_path: Path) -> None:
+async def test_foreign_cluster_hello_does_not_stop_node_that_ever_had_peer(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         await grow(cluster, "n2")
@@ -100,7 +100,9 @@ async def test_node_that_has_had_a_peer_does_not_stop(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("origin", ["recovered", "restored"])
-async def test_recovered_or_restored_node_does_not_stop(tmp_path: Path, origin: str) -> None:
+async def test_foreign_cluster_hello_does_not_stop_recovered_or_restored_node(
+    tmp_path: Path, origin: str
+) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         await n1.terminate()
@@ -116,7 +118,7 @@ async def test_recovered_or_restored_node_does_not_stop(tmp_path: Path, origin: 
         assert await survives_foreign_hello(cluster, n1)
 
 
-async def test_grown_cluster_warns_once_per_run_until_join_is_set(tmp_path: Path) -> None:
+async def test_bootstrap_node_with_peers_warns_once_per_startup_until_join_is_set(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         assert not n1.events(WARNING)

@@ -1,4 +1,4 @@
-"""Reads at every consistency level during a partition. See docs/guide/consistency.md."""
+"""Tests for reads at every consistency level during a partition. See docs/guide/consistency.md."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 from tools.e2e.partition_demo import LEVELS, MAX_STALENESS, partition
 
 
-async def test_reads_during_a_partition(tmp_path: Path) -> None:
+async def test_minority_partition_serves_only_unbounded_stale_reads(tmp_path: Path) -> None:
     before, minority, majority = await partition(tmp_path)
     for level in LEVELS:
         expected = 503 if "min_revision" in level else 200  # that revision is written later

@@ -1,4 +1,4 @@
-"""A node without a quorum neither accepts nor rejects credentials that it can't check."""
+"""Tests for authentication without a quorum: credentials that a node can't verify get a 503."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def new_token(cluster: Cluster, node: Node, user: str) -> str:
 
 
 async def statuses(cluster: Cluster, node: Node, token: str) -> set[int]:
-    """Ask for the node's state in both APIs."""
+    """Request the node's status through both APIs, and return the HTTP status codes."""
     headers = {"Authorization": f"Bearer {token}"}
     replies = [
         await cluster.request("GET", node, path, headers=headers) for path in ("/metrics", "/v1/status")
@@ -43,13 +43,15 @@ async def statuses(cluster: Cluster, node: Node, token: str) -> set[int]:
 
 
 async def restart_alone(cluster: Cluster, node: Node) -> None:
-    for each in cluster.nodes:
-        each.kill()
+    for member in cluster.nodes:
+        member.kill()
     node.start()
     await advance(3_000)
 
 
-async def test_after_a_restart_only_the_root_token_can_be_checked(tmp_path: Path, secured: list[str]) -> None:
+async def test_node_restarted_without_quorum_returns_503_except_for_root_token(
+    tmp_path: Path, secured: list[str]
+) -> None:
     async with running(tmp_path, 2, options=secured) as cluster:
         node, other = cluster.nodes
         deleted = await new_token(cluster, node, "former")
@@ -78,7 +80,9 @@ async def test_after_a_restart_only_the_root_token_can_be_checked(tmp_path: Path
         assert await other_logins() == {200}
 
 
-async def test_a_node_that_is_cut_off_rejects_no_new_token(tmp_path: Path, secured: list[str]) -> None:
+async def test_partitioned_node_accepts_known_token_and_returns_503_for_new_token(
+    tmp_path: Path, secured: list[str]
+) -> None:
     async with running_with_relays(tmp_path, options=secured) as (cluster, network):
         leader = await cluster.leader()
         node = cluster.others(leader)[0]
@@ -91,7 +95,7 @@ async def test_a_node_that_is_cut_off_rejects_no_new_token(tmp_path: Path, secur
 
 
 @pytest.mark.parametrize(("is_required", "expected"), [(True, 503), (False, 200)])
-async def test_only_the_log_may_say_that_credentials_are_required(
+async def test_restart_without_quorum_returns_503_only_if_log_enables_auth(
     tmp_path: Path, is_required: bool, expected: int
 ) -> None:
     """Without a root token, the node can't tell from its options."""

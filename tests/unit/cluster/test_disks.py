@@ -1,4 +1,4 @@
-"""A slow disk delays writes, but not heartbeats."""
+"""Tests for a cluster with slow disks, which must not delay heartbeats."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ from tests.support.cluster.load import Load, Writes
 from tests.support.server.in_memory import MemoryDisk
 
 
-async def test_slow_fsyncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each fsync takes longer than the election timeout. The leader must stay."""
+async def test_slow_fsync_causes_no_election_or_failed_write(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each fsync takes longer than the election timeout."""
     async with running(tmp_path) as cluster:
         leader = await cluster.leader()
         before = await cluster.running_status(leader)

@@ -1,4 +1,4 @@
-"""During an upgrade, no route proposes a new operation. ``increment`` plays that part here."""
+"""Tests for feature level gating during an upgrade. ``increment`` stands in for a new operation."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
 NEW = [{"increment": {"key": "count"}}]
 
 
-async def test_every_route_refuses_a_new_operation_until_all_members_support_it(tmp_path: Path) -> None:
+async def test_write_routes_reject_new_operation_until_all_members_support_it(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         leader = await cluster.leader()
         await cluster.request("POST", leader, "/v1/queues/q/jobs", json={"value": "v"})

@@ -1,4 +1,4 @@
-"""``raftkv serve`` collects all garbage regularly, for as long as its node runs."""
+"""Tests for periodic full garbage collection in ``raftkv serve``."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from tests.support.virtual_time import advance
 MINUTE_MS = 60_000
 
 
-async def test_a_node_collects_each_minute_and_its_keys_do_not_count_as_objects(
+async def test_gc_runs_every_minute_while_non_key_objects_are_below_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The process has 100 objects too many, until the keys and their rows account for these."""
+    """The process is 100 objects above the limit, until stored keys and rows account for the excess."""
     collector = Mock(callbacks=[], is_tracked=lambda bucket: False)
     monkeypatch.setattr(process, "gc", collector)
     monkeypatch.setattr(sys, "getallocatedblocks", lambda: 600_100)

@@ -1,4 +1,4 @@
-"""A member that has the only copy of some history stays until another member has fetched it."""
+"""Tests for delaying a member's removal while it has the only copy of some history."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PATIENCE_S = 2
 
 @pytest.fixture
 def may_fetch(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
-    """Until it is set, members answer that they can't send their history yet."""
+    """Block history backfill until the returned event is set."""
     allowed = asyncio.Event()
     answer = backfill.handle_backfill_request
 
@@ -36,7 +36,7 @@ def may_fetch(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
 
 @asynccontextmanager
 async def with_history(directory: Path, size: int = 1) -> AsyncIterator[tuple[Cluster, Node]]:
-    """A cluster and its leader. The first versions of ``k`` are only in the archives."""
+    """Yield a cluster and its leader. The first versions of ``k`` are only in the archives."""
     async with running(directory, size=size, options=SHORT_MEMORY) as cluster:
         leader = await cluster.leader()
         for number in range(5):
@@ -52,10 +52,12 @@ async def versions(cluster: Cluster, node: Node) -> int:
 
 async def row_of(cluster: Cluster, node: Node, by: Node) -> dict[str, Any]:
     listed = (await cluster.request("GET", by, "/v1/cluster/members")).body["members"]
-    return next(each for each in listed if each["id"] == node.name)
+    return next(member for member in listed if member["id"] == node.name)
 
 
-async def test_the_successor_fetches_the_history_first(tmp_path: Path, may_fetch: asyncio.Event) -> None:
+async def test_member_replacement_waits_until_successor_has_fetched_history(
+    tmp_path: Path, may_fetch: asyncio.Event
+) -> None:
     async with with_history(tmp_path) as (cluster, old):
         new = start_new_node(cluster, "n2", old)
         await add(cluster, new, old, replaces="n1")
@@ -69,7 +71,7 @@ async def test_the_successor_fetches_the_history_first(tmp_path: Path, may_fetch
         assert await versions(cluster, new) == 5
 
 
-async def test_a_member_stays_if_its_archive_is_locked_since_its_start(tmp_path: Path) -> None:
+async def test_member_replacement_waits_while_old_member_archive_is_locked(tmp_path: Path) -> None:
     async with with_history(tmp_path) as (cluster, old):
         await old.terminate()
         with closing(apsw.Connection(str(old.data_dir / "archive.sqlite"))) as tool:
@@ -84,7 +86,7 @@ async def test_a_member_stays_if_its_archive_is_locked_since_its_start(tmp_path:
         assert await versions(cluster, new) == 5
 
 
-async def test_a_blocked_archive_is_no_copy_of_the_history(tmp_path: Path) -> None:
+async def test_member_removal_is_rejected_if_only_other_archive_is_locked(tmp_path: Path) -> None:
     async with with_history(tmp_path, size=2) as (cluster, leader):
         (other,) = cluster.others(leader)
         await other.terminate()
@@ -99,7 +101,7 @@ async def test_a_blocked_archive_is_no_copy_of_the_history(tmp_path: Path) -> No
 
 @pytest.mark.deep
 @pytest.mark.usefixtures("may_fetch")
-async def test_a_successor_without_room_needs_force(tmp_path: Path) -> None:
+async def test_replacement_by_node_without_archive_capacity_requires_force(tmp_path: Path) -> None:
     async with with_history(tmp_path) as (cluster, old):
         new = start_new_node(cluster, "n2", old, "--archive-bytes", "0")
         await add(cluster, new, old, replaces="n1")
@@ -110,13 +112,15 @@ async def test_a_successor_without_room_needs_force(tmp_path: Path) -> None:
 
 
 @pytest.mark.deep
-async def test_a_removal_waits_too(tmp_path: Path, may_fetch: asyncio.Event) -> None:
+async def test_member_removal_is_rejected_until_history_is_copied(
+    tmp_path: Path, may_fetch: asyncio.Event
+) -> None:
     async with with_history(tmp_path) as (cluster, old):
         new = start_new_node(cluster, "n2", old)
         await add(cluster, new, old)
         await until_voters(cluster, old, "n1", "n2")
-        refused = await cluster.request("DELETE", new, "/v1/cluster/members/n1?timeout=1s")
-        assert (refused.status, refused.body["outcome"]) == (409, "not_applied")
+        rejected = await cluster.request("DELETE", new, "/v1/cluster/members/n1?timeout=1s")
+        assert (rejected.status, rejected.body["outcome"]) == (409, "not_applied")
         may_fetch.set()
         assert (await remove(cluster, "n1", new)).status == 200
         assert await old.exit_code() == 0
@@ -124,15 +128,17 @@ async def test_a_removal_waits_too(tmp_path: Path, may_fetch: asyncio.Event) -> 
 
 
 @pytest.mark.deep
-async def test_a_removal_through_the_api_of_etcd_waits_too(tmp_path: Path, may_fetch: asyncio.Event) -> None:
+async def test_etcd_member_removal_is_rejected_until_history_is_copied(
+    tmp_path: Path, may_fetch: asyncio.Event
+) -> None:
     async with with_history(tmp_path) as (cluster, old):
         new = start_new_node(cluster, "n2", old)
         await add(cluster, new, old)
         await until_voters(cluster, old, "n1", "n2")
         listed = (await cluster.request("POST", new, "/v3/cluster/member/list", json={})).body["members"]
-        (leaving,) = [{"ID": each["ID"]} for each in listed if each["name"] == "n1"]
-        refused = await cluster.request("POST", new, "/v3/cluster/member/remove", json=leaving)
-        assert "still fetching history" in refused.body["message"]
+        (leaving,) = [{"ID": member["ID"]} for member in listed if member["name"] == "n1"]
+        rejected = await cluster.request("POST", new, "/v3/cluster/member/remove", json=leaving)
+        assert "still fetching history" in rejected.body["message"]
         may_fetch.set()
         assert (await cluster.request("POST", new, "/v3/cluster/member/remove", json=leaving)).status == 200
         assert await old.exit_code() == 0
@@ -141,7 +147,7 @@ async def test_a_removal_through_the_api_of_etcd_waits_too(tmp_path: Path, may_f
 
 @pytest.mark.deep
 @pytest.mark.usefixtures("may_fetch")
-async def test_history_that_others_have_is_not_waited_for(tmp_path: Path) -> None:
+async def test_replacement_does_not_wait_for_history_that_other_members_have(tmp_path: Path) -> None:
     async with with_history(tmp_path, size=3) as (cluster, leader):
         old = cluster.others(leader)[0]
         await add(cluster, start_new_node(cluster, "n4", leader), leader, replaces=old.name)
@@ -150,7 +156,7 @@ async def test_history_that_others_have_is_not_waited_for(tmp_path: Path) -> Non
 
 @pytest.mark.deep
 @pytest.mark.usefixtures("may_fetch")
-async def test_a_dead_member_is_not_waited_for(tmp_path: Path) -> None:
+async def test_replacement_does_not_wait_for_history_of_dead_member(tmp_path: Path) -> None:
     async with with_history(tmp_path) as (cluster, old):
         new = [start_new_node(cluster, name, old) for name in ("n2", "n3", "n4")]
         for node in new[:2]:
@@ -176,8 +182,10 @@ async def test_a_dead_member_is_not_waited_for(tmp_path: Path) -> None:
         ([MemberArchiveCoverage()], "lasts"),
     ],
 )
-def test_what_keeps_a_member(others: list[MemberArchiveCoverage | None], expected: str | None) -> None:
-    staying = {NodeId(f"s{number}"): each for number, each in enumerate(others)}
-    found = find_removal_blocker(NodeId("old"), MemberArchiveCoverage(10, False, 500, 1000), staying)
-    assert (found and ("lasts" if found.is_permanent else "waits")) == expected
+def test_removal_is_blocked_temporarily_by_backfill_and_permanently_by_low_capacity(
+    others: list[MemberArchiveCoverage | None], expected: str | None
+) -> None:
+    staying = {NodeId(f"s{number}"): coverage for number, coverage in enumerate(others)}
+    blocker = find_removal_blocker(NodeId("old"), MemberArchiveCoverage(10, False, 500, 1000), staying)
+    assert (blocker and ("lasts" if blocker.is_permanent else "waits")) == expected
     assert find_removal_blocker(NodeId("old"), MemberArchiveCoverage(), staying) is None

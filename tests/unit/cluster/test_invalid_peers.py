@@ -1,4 +1,4 @@
-"""Invalid data on the peer port is rejected, and doesn't affect the cluster."""
+"""Tests for invalid data and invalid handshakes on the peer port."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def send(node: Node, data: bytes) -> None:
         writer.close()
 
 
-async def test_garbage_on_the_peer_port(tmp_path: Path) -> None:
+async def test_garbage_on_peer_port_does_not_disrupt_cluster(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         status = await cluster.running_status(await cluster.leader())
         term = status["term"]
@@ -53,8 +53,8 @@ async def test_garbage_on_the_peer_port(tmp_path: Path) -> None:
         await check_cluster(cluster, term)
 
 
-async def test_invalid_hellos(tmp_path: Path) -> None:
-    """Of another cluster, an unknown node, the node itself, and another protocol version."""
+async def test_invalid_hello_is_rejected_with_specific_close_code(tmp_path: Path) -> None:
+    """Covers another cluster, an unknown node, the node's own id, another version and a malformed frame."""
     async with running(tmp_path) as cluster:
         leader = await cluster.leader()
         status = await cluster.running_status(leader)
@@ -85,7 +85,7 @@ async def send_hello(cluster: Cluster, node: Node, frame: bytes) -> int | None:
 
 
 async def check_cluster(cluster: Cluster, term: int) -> None:
-    """All nodes serve, are connected, and are still in ``term``."""
+    """Assert that all nodes accept writes, are connected, and are still in ``term``."""
     for node in cluster.nodes:
         assert (await cluster.put(node, f"through/{node.name}", "fine")).status == 201
         status = await cluster.running_status(node)

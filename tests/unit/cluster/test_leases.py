@@ -1,4 +1,4 @@
-"""Leases and locks while nodes are killed: no lease expires early, and no lock has two holders.
+"""Tests for leases and locks during node crashes: no early expiry, and no lock with two holders.
 
 Times are those that a client can rely on: by its own clock, from when it *sent* a successful request.
 """
@@ -26,7 +26,7 @@ async def post(cluster: Cluster, node: Node, path: str, **body: object) -> Reply
     return await cluster.request("POST", node, path, json=body)
 
 
-async def test_a_leader_change_does_not_shorten_leases(tmp_path: Path) -> None:
+async def test_leader_change_does_not_shorten_leases(tmp_path: Path) -> None:
     """The leader dies while there are two leases. One was renewed before."""
     ttl_s = 3.0
     async with running(tmp_path) as cluster:
@@ -39,9 +39,9 @@ async def test_a_leader_change_does_not_shorten_leases(tmp_path: Path) -> None:
             assert granted.status == 201
             lease = granted.body["lease"]
             assert (await cluster.put(leader, name, "v", f"?lease={lease}")).status == 201
-            shown = (await cluster.request("GET", leader, f"/v1/leases/{lease}")).body
-            assert (shown["exact"], shown["keys"]) == (True, [{"key": name}])
-            assert shown["remaining_ms"] <= ttl_s * 1000
+            info = (await cluster.request("GET", leader, f"/v1/leases/{lease}")).body
+            assert (info["exact"], info["keys"]) == (True, [{"key": name}])
+            assert info["remaining_ms"] <= ttl_s * 1000
             if name == "kept":
                 sent_s[name] = now_s()
                 assert (await post(cluster, node, f"/v1/leases/{lease}/keepalive")).status == 200
@@ -64,7 +64,7 @@ TTL_S = 1.5
 
 @dataclass(frozen=True)
 class Held:
-    """A client certainly held the lock from ``begun_s`` to ``ended_s``."""
+    """An interval during which a client certainly held the lock."""
 
     token: int
     begun_s: float
@@ -114,11 +114,11 @@ class LockClient:
 
 
 @pytest.mark.deep
-async def test_a_lock_has_one_holder_and_growing_tokens(tmp_path: Path) -> None:
+async def test_lock_stays_exclusive_with_increasing_tokens_across_leader_crashes(tmp_path: Path) -> None:
     held: list[Held] = []
     async with running(tmp_path) as cluster:
         clients = [LockClient(cluster, number, held) for number in range(4)]
-        tasks = [asyncio.create_task(each.run()) for each in clients]
+        tasks = [asyncio.create_task(client.run()) for client in clients]
         for _ in range(2):
             enough = len(held) + 4
             await cluster.until(lambda: len(held) >= enough, "the lock is acquired")  # noqa: B023
@@ -128,10 +128,10 @@ async def test_a_lock_has_one_holder_and_growing_tokens(tmp_path: Path) -> None:
             await cluster.until(lambda: len(held) >= enough, "the lock is acquired without a node")  # noqa: B023
             await victim.exit_code()
             victim.start()
-        for each in clients:
-            each.stopping = True
+        for client in clients:
+            client.stopping = True
         await asyncio.gather(*tasks)
     held.sort(key=lambda each: each.begun_s)
-    for one, next_one in pairwise(held):
-        assert one.ended_s <= next_one.begun_s, "the lock had two holders"
-        assert one.token < next_one.token
+    for earlier, later in pairwise(held):
+        assert earlier.ended_s <= later.begun_s, "the lock had two holders"
+        assert earlier.token < later.token

@@ -1,4 +1,4 @@
-"""Whole nodes say that history is lost if it is, and only then."""
+"""Tests for how running nodes detect and report lost history."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ async def snapshot(cluster: Cluster, node: Node) -> None:
     assert (await cluster.request("POST", node, "/v1/snapshot?timeout=1m")).status == 200
 
 
-async def test_a_member_without_an_archive_hides_no_loss(tmp_path: Path) -> None:
+async def test_deleted_archive_is_reported_as_lost_if_peer_has_no_archive(tmp_path: Path) -> None:
     async with running(tmp_path, size=2, options=SHORT_MEMORY, start=False) as cluster:
         node, without = cluster.nodes
         without.options = (*without.options, "--archive-bytes", "0")
-        for each in cluster.nodes:
-            each.start()
+        for member in cluster.nodes:
+            member.start()
         await cluster.leader()
         await cluster.put(node, "k", "1")
         await cluster.caught_up(node)
@@ -49,8 +49,10 @@ async def versions(cluster: Cluster, node: Node, key: str) -> int:
 
 
 @pytest.mark.parametrize("size", [1, 3])
-async def test_a_node_restarts_after_a_snapshot_with_a_purge_unwritten(tmp_path: Path, size: int) -> None:
-    """The snapshot doesn't name the key, so the whole file must go."""
+async def test_archive_that_missed_purge_is_discarded_and_refilled_if_peers_exist(
+    tmp_path: Path, size: int
+) -> None:
+    """The snapshot doesn't name the purged key, so the whole archive must be discarded."""
     async with running(tmp_path, size=size, options=SHORT_MEMORY) as cluster:
         node = await cluster.leader()
         path = node.data_dir / ARCHIVE_NAME
@@ -67,8 +69,8 @@ async def test_a_node_restarts_after_a_snapshot_with_a_purge_unwritten(tmp_path:
             await node.terminate()
             node.start()
             await cluster.leader()
-            refused = await cluster.request("GET", node, "/v1/history?key=secret")
-            assert b"locked" in refused.raw, refused
+            rejected = await cluster.request("GET", node, "/v1/history?key=secret")
+            assert b"locked" in rejected.raw, rejected
         await asyncio.sleep(PATIENCE_S)
         assert b"hunter2" not in path.read_bytes()
         assert len(node.events("The archive has missed a purge")) == 1

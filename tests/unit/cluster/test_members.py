@@ -1,6 +1,4 @@
-"""Add, remove and replace nodes: no acknowledged write is lost, and removed nodes exit with a clear
-message.
-"""
+"""Tests for adding, removing and replacing members: writes are preserved, and removed nodes exit."""
 
 from __future__ import annotations
 
@@ -18,7 +16,7 @@ from tests.support.cluster.relays import running_with_relays
 
 
 @pytest.mark.deep
-async def test_a_cluster_grows_and_shrinks_under_load(tmp_path: Path) -> None:
+async def test_growing_and_shrinking_cluster_under_load_loses_no_writes(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         writes = Writes()
@@ -29,7 +27,7 @@ async def test_a_cluster_grows_and_shrinks_under_load(tmp_path: Path) -> None:
                 reply = await add(cluster, node, n1)
                 assert reply.status == 200, reply
                 assert reply.body["index"] > 0
-                await until_voters(cluster, n1, *(each.name for each in cluster.nodes))
+                await until_voters(cluster, n1, *(member.name for member in cluster.nodes))
                 await load.until_acknowledged(20)
             for node in reversed(cluster.nodes[1:]):
                 reply = await remove(cluster, node.name, n1)
@@ -42,7 +40,9 @@ async def test_a_cluster_grows_and_shrinks_under_load(tmp_path: Path) -> None:
         await writes.check(cluster, n1, "a")
 
 
-async def test_a_stopped_node_is_replaced_in_one_step(tmp_path: Path) -> None:
+async def test_stopped_node_is_replaced_in_one_request_and_its_return_causes_no_election(
+    tmp_path: Path,
+) -> None:
     async with running(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         stopped, other = cluster.others(leader)
@@ -66,8 +66,7 @@ async def test_a_stopped_node_is_replaced_in_one_step(tmp_path: Path) -> None:
 
 
 @pytest.mark.deep
-async def test_all_nodes_change_their_addresses(tmp_path: Path) -> None:
-    """The options have the new addresses of the other nodes. The list in the log is updated automatically."""
+async def test_member_list_is_updated_when_all_nodes_restart_at_new_addresses(tmp_path: Path) -> None:
     async with running(tmp_path, size=3) as cluster:
         assert (await cluster.put(cluster.nodes[0], "key", "value")).status == 201
         for node in cluster.nodes:
@@ -82,8 +81,8 @@ async def test_all_nodes_change_their_addresses(tmp_path: Path) -> None:
 
         async def listed() -> bool:
             replies = [await cluster.request("GET", node, "/v1/cluster/members") for node in cluster.nodes]
-            found = [{each["id"]: each["address"] for each in reply.body["members"]} for reply in replies]
-            return all(each == addresses for each in found)
+            by_node = [{m["id"]: m["address"] for m in reply.body["members"]} for reply in replies]
+            return all(reported == addresses for reported in by_node)
 
         await cluster.until(listed, "all nodes list the new addresses")
         for node in cluster.nodes:
@@ -97,7 +96,7 @@ async def test_all_nodes_change_their_addresses(tmp_path: Path) -> None:
         await cluster.leader()
 
 
-async def test_a_node_that_waits_to_be_added(tmp_path: Path) -> None:
+async def test_joining_node_is_not_ready_and_can_still_be_added_after_restart(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         n2 = start_new_node(cluster, "n2", n1)
@@ -125,34 +124,34 @@ async def test_a_node_that_waits_to_be_added(tmp_path: Path) -> None:
         await cluster.leader()
 
 
-async def test_a_follower_knows_the_version_of_each_member(tmp_path: Path) -> None:
+async def test_follower_reports_version_of_each_member(tmp_path: Path) -> None:
     async with running(tmp_path, size=3) as cluster:
         follower, _ = cluster.others(await cluster.leader())
 
         async def are_known() -> bool:
             members = (await cluster.request("GET", follower, "/v1/cluster/members")).body["members"]
             peers = (await cluster.request("GET", follower, "/v1/overview")).body["peers"]
-            return [each["version"] for each in members + peers] == [__version__] * 5
+            return [member["version"] for member in members + peers] == [__version__] * 5
 
         await cluster.until(are_known, "all versions are reported")
 
 
-async def test_permissions_that_are_granted_at_several_nodes_at_once_are_all_kept(tmp_path: Path) -> None:
+async def test_concurrent_permission_grants_on_different_nodes_are_all_stored(tmp_path: Path) -> None:
     async with running(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         await cluster.request("PUT", leader, "/v1/roles/shop", json={"permissions": []})
         wanted = [{"actions": ["read"], "key": node.name} for node in cluster.nodes]
         await asyncio.gather(
             *(
-                cluster.request("POST", node, "/v1/roles/shop/grant", json=each)
-                for node, each in zip(cluster.nodes, wanted, strict=True)
+                cluster.request("POST", node, "/v1/roles/shop/grant", json=permission)
+                for node, permission in zip(cluster.nodes, wanted, strict=True)
             )
         )
-        found = (await cluster.request("GET", leader, "/v1/roles/shop")).body["permissions"]
-        assert sorted(found, key=lambda each: each["key"]) == wanted
+        stored = (await cluster.request("GET", leader, "/v1/roles/shop")).body["permissions"]
+        assert sorted(stored, key=lambda each: each["key"]) == wanted
 
 
-async def test_a_removal_that_loses_the_quorum_is_rejected(tmp_path: Path) -> None:
+async def test_member_removal_that_would_lose_quorum_is_rejected(tmp_path: Path) -> None:
     async with running(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         stopped, other = cluster.others(leader)
@@ -160,7 +159,7 @@ async def test_a_removal_that_loses_the_quorum_is_rejected(tmp_path: Path) -> No
 
         async def noticed() -> bool:
             members = (await cluster.request("GET", leader, "/v1/cluster/members")).body["members"]
-            return {each["id"]: each["healthy"] for each in members} == {
+            return {member["id"]: member["healthy"] for member in members} == {
                 node.name: node is not stopped for node in cluster.nodes
             }
 
@@ -176,8 +175,8 @@ async def test_a_removal_that_loses_the_quorum_is_rejected(tmp_path: Path) -> No
         await asyncio.gather(*(cluster.caught_up(node) for node in (leader, other)))
 
 
-async def test_a_node_that_has_its_removal_in_its_log_exits(tmp_path: Path) -> None:
-    """After a start, it doesn't know that the entry is committed, and the leader no longer tells it."""
+async def test_removed_node_exits_again_after_restart(tmp_path: Path) -> None:
+    """The restarted node doesn't know that its removal is committed, and the leader no longer tells it."""
     async with running(tmp_path) as cluster:
         leader = await cluster.leader()
         removed = cluster.others(leader)[0]
@@ -188,8 +187,8 @@ async def test_a_node_that_has_its_removal_in_its_log_exits(tmp_path: Path) -> N
         assert await removed.exit_code() == 0
 
 
-async def test_a_node_that_hears_of_its_removal_from_a_peer_serves_no_stale_reads(tmp_path: Path) -> None:
-    """It was cut off, so its log lacks the removal. It is added again in the seconds before it would stop."""
+async def test_node_told_of_its_removal_by_peer_rejects_stale_reads_until_readded(tmp_path: Path) -> None:
+    """The node was partitioned, so its log lacks the removal. It is re-added just before it would exit."""
     async with running_with_relays(tmp_path) as (cluster, network):
         leader = await cluster.leader()
         removed = cluster.others(leader)[0]

@@ -1,4 +1,4 @@
-"""Partitions between running nodes: silent, half-open, in one direction, or between some nodes only."""
+"""Tests for network partitions between running nodes: silent, half-open, one-way and partial."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from tests.support.cluster.load import Load, Writes
 from tests.support.cluster.relays import running_with_relays
 
 
-async def test_a_leader_with_half_open_connections(tmp_path: Path) -> None:
-    """The others' connections to it are reset, and they elect a new leader within milliseconds. The old
-    leader doesn't know, and has heard from a majority just before. It must confirm its leadership before it
-    answers a read.
+async def test_deposed_leader_with_half_open_connections_rejects_reads(tmp_path: Path) -> None:
+    """The followers' connections are reset, so they elect a new leader within milliseconds.
+
+    The old leader has just had contact with a majority. It must still confirm its leadership before a read.
     """
     async with running_with_relays(tmp_path) as (cluster, network):
         for number in range(2):
@@ -34,7 +34,7 @@ async def test_a_leader_with_half_open_connections(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("consensus", "statuses"), [("paxos", (200, 201)), ("raft", (503,))])
 @pytest.mark.deep
-async def test_only_an_outdated_node_reaches_a_majority(
+async def test_outdated_node_that_alone_reaches_majority_accepts_writes_only_with_paxos(
     tmp_path: Path, consensus: str, statuses: tuple[int, ...]
 ) -> None:
     """One of five nodes is down while the others write. Then all others are disconnected from each other, so
@@ -67,20 +67,17 @@ async def test_only_an_outdated_node_reaches_a_majority(
 
 
 @pytest.mark.deep
-async def test_a_silent_partition_of_the_leader(tmp_path: Path) -> None:
-    """The others elect a new leader after the election timeout. After the partition, the old leader catches
-    up, and hasn't lost any acknowledged write.
-    """
+async def test_silently_partitioned_leader_steps_down_without_losing_writes(tmp_path: Path) -> None:
     async with running_with_relays(tmp_path) as (cluster, network):
         writes = Writes()
         leader = await cluster.leader()
         others = cluster.others(leader)
         async with (
             Load(others, "load/others/", writes=writes) as load,
-            Load([leader], "load/own/", writes=writes, writers=4) as own,
+            Load([leader], "load/own/", writes=writes, writers=4) as leader_load,
         ):
             await load.until_acknowledged(100)
-            await own.until_acknowledged(50)
+            await leader_load.until_acknowledged(50)
             network.isolate(leader)
             await cluster.leader(among=others)
 
@@ -92,7 +89,7 @@ async def test_a_silent_partition_of_the_leader(tmp_path: Path) -> None:
             await load.until_acknowledged(100)
             network.heal()
             await cluster.leader()
-            await own.until_acknowledged(20)
+            await leader_load.until_acknowledged(20)
         assert not writes.failures
         for node in cluster.nodes:
             await cluster.caught_up(node)
@@ -100,10 +97,7 @@ async def test_a_silent_partition_of_the_leader(tmp_path: Path) -> None:
 
 
 @pytest.mark.deep
-async def test_a_leader_that_can_only_receive(tmp_path: Path) -> None:
-    """It receives messages, but the others don't receive its own. It must step down, and not disrupt its
-    successor.
-    """
+async def test_leader_that_cannot_send_is_replaced_and_does_not_disrupt_successor(tmp_path: Path) -> None:
     async with running_with_relays(tmp_path) as (cluster, network):
         writes = Writes()
         leader = await cluster.leader()
@@ -123,33 +117,31 @@ async def test_a_leader_that_can_only_receive(tmp_path: Path) -> None:
 
 
 @pytest.mark.deep
-async def test_a_partial_partition_keeps_the_leader(tmp_path: Path) -> None:
-    """A follower and the leader are disconnected, but both reach the third node. That one must not vote for
-    the follower, although its log is up to date.
-    """
+async def test_partition_between_leader_and_one_follower_keeps_leader_and_term(tmp_path: Path) -> None:
+    """Both reach the third node, which must not vote for the follower despite its up-to-date log."""
     async with running_with_relays(tmp_path) as (cluster, network):
         writes = Writes()
         leader = await cluster.leader()
-        apart, third = cluster.others(leader)
-        assert (await cluster.put(apart, "load/first", "value")).status == 201
+        partitioned, third = cluster.others(leader)
+        assert (await cluster.put(partitioned, "load/first", "value")).status == 201
         writes.acknowledged["load/first"] = "value"
-        await cluster.caught_up(apart)
+        await cluster.caught_up(partitioned)
         before = await cluster.running_status(leader)
-        network.disconnect(leader, apart)
+        network.disconnect(leader, partitioned)
 
         def asks_for_votes() -> bool:
-            return any(event.get("role") == "pre_candidate" for event in apart.events()[seen:])
+            return any(event.get("role") == "pre_candidate" for event in partitioned.events()[seen:])
 
-        seen = len(apart.events())
+        seen = len(partitioned.events())
         await cluster.until(asks_for_votes, "the follower asks for votes")
         async with Load([leader, third], "load/", writes=writes) as load:
             await load.until_acknowledged(300)
             network.heal()
-            await cluster.caught_up(apart)
+            await cluster.caught_up(partitioned)
         after = await cluster.running_status(leader)
         assert (after["role"], after["term"]) == ("leader", before["term"])
         assert not writes.failures
-        await writes.check(cluster, apart, "load/")
+        await writes.check(cluster, partitioned, "load/")
 
 
 @pytest.mark.parametrize(
@@ -159,36 +151,36 @@ async def test_a_partial_partition_keeps_the_leader(tmp_path: Path) -> None:
         pytest.param(False, id="a follower is left"),
     ],
 )
-async def test_a_minority_rejects_requests(tmp_path: Path, leads: bool) -> None:
-    """With two of three nodes down, writes and linearizable reads fail within their timeout. Stale reads
-    work.
-    """
+async def test_minority_rejects_writes_and_linearizable_reads_but_serves_stale_reads(
+    tmp_path: Path, leads: bool
+) -> None:
     async with running(tmp_path) as cluster:
         assert (await cluster.put(cluster.nodes[0], "key", "value")).status == 201
         leader = await cluster.leader()
-        left = leader if leads else cluster.others(leader)[0]
-        await cluster.caught_up(left)
-        for node in cluster.others(left):
+        survivor = leader if leads else cluster.others(leader)[0]
+        await cluster.caught_up(survivor)
+        for node in cluster.others(survivor):
             node.kill()
         # The first requests may reach a leader that hasn't noticed yet, but must also be answered in time.
         async with asyncio.timeout(1.1):
             written, read = await asyncio.gather(
-                cluster.put(left, "minority", "?", "?timeout=1s"), cluster.get(left, "key", "?timeout=1s")
+                cluster.put(survivor, "minority", "?", "?timeout=1s"),
+                cluster.get(survivor, "key", "?timeout=1s"),
             )
         assert written.status == read.status == 503
         assert read.body["outcome"] == "not_applied"
         assert written.body["outcome"] in ("unknown", "not_applied")
-        stale = await cluster.get(left, "key", "?consistency=stale")
+        stale = await cluster.get(survivor, "key", "?consistency=stale")
         assert (stale.status, stale.raw) == (200, b"value")
         assert int(stale.headers["Raftkv-Staleness-Ms"]) > 0
-        assert (await cluster.request("GET", left, "/livez")).status == 200
-        assert (await cluster.request("GET", left, "/readyz")).status == 503
-        back = cluster.others(left)[0]
-        back.start()
+        assert (await cluster.request("GET", survivor, "/livez")).status == 200
+        assert (await cluster.request("GET", survivor, "/readyz")).status == 503
+        restarted = cluster.others(survivor)[0]
+        restarted.start()
         await cluster.leader()
-        assert (await cluster.put(left, "key", "again")).status == 200
-        assert (await cluster.get(back, "key")).raw == b"again"
-        later = await cluster.get(back, "minority")
+        assert (await cluster.put(survivor, "key", "again")).status == 200
+        assert (await cluster.get(restarted, "key")).raw == b"again"
+        later = await cluster.get(restarted, "minority")
         if written.body["outcome"] == "not_applied":
             assert later.status == 404
-        assert (await cluster.request("GET", left, "/readyz")).status == 200
+        assert (await cluster.request("GET", survivor, "/readyz")).status == 200

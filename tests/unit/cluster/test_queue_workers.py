@@ -1,4 +1,4 @@
-"""A worker of a queue, while its node hangs."""
+"""Tests for a queue worker whose node hangs."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tests.support.cluster.harness import running
 
 @pytest.mark.parametrize("names", ["q", "qr"])
 @pytest.mark.parametrize("is_leader", [False, True])
-async def test_a_node_that_hangs_delays_a_job_by_ten_seconds_at_most(
+async def test_hung_node_delays_job_by_at_most_ten_seconds(
     tmp_path: Path, names: str, is_leader: bool
 ) -> None:
     async with running(tmp_path) as cluster:
         leader = await cluster.leader()
         hanging = leader if is_leader else cluster.others(leader)[0]
-        others = [each.url for each in cluster.others(hanging)]
+        others = [node.url for node in cluster.others(hanging)]
         async with (
             AsyncClient([hanging.url, *others], learn=False) as worker,
             AsyncClient(others, learn=False) as producer,
@@ -33,7 +33,7 @@ async def test_a_node_that_hangs_delays_a_job_by_ten_seconds_at_most(
                 await producer.queue("q").put("first")
                 assert (await jobs.get()).attempt == 1
 
-            # The node may still claim a job for the request that the worker has given up.
+            # The node may still claim a job for the request that the worker has abandoned.
             await asyncio.sleep(0.2)
             hanging.resume()
             await producer.queue("q").put_many(["second", "third"])

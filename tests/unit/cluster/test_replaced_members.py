@@ -1,4 +1,4 @@
-"""Clients follow a cluster whose members are all replaced, although their own node is the last one."""
+"""Tests for clients' endpoint discovery when all original members are replaced."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.cluster.harness import running
 from tests.support.cluster.members import add, start_new_node, until_voters
 
 
-async def test_busy_and_idle_clients_follow_also_through_an_outage(tmp_path: Path) -> None:
+async def test_busy_and_idle_clients_keep_discovered_endpoint_through_outage(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (old,) = cluster.nodes
         async with AsyncClient(old.url) as busy, AsyncClient(old.url) as idle, idle.view("k") as view:
@@ -28,7 +28,7 @@ async def test_busy_and_idle_clients_follow_also_through_an_outage(tmp_path: Pat
             await asyncio.sleep(1)
             reading.cancel()
 
-            # The clients can't ask either node, and must not forget the new one.
+            # The clients can't reach either node, and must not discard the new endpoint.
             old.kill()
             new.kill()
             await asyncio.sleep(1)

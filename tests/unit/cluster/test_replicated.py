@@ -1,4 +1,4 @@
-"""Writes with ``?replicated=all``. See docs/guide/consistency.md."""
+"""Tests for writes with ``?replicated=all``. See docs/guide/consistency.md."""
 
 from __future__ import annotations
 
@@ -30,7 +30,9 @@ async def stale_values(cluster: Cluster) -> set[bytes | None]:
 
 
 @pytest.mark.parametrize("consensus", ["raft", pytest.param("paxos", marks=pytest.mark.deep)])
-async def test_stale_reads_show_each_kind_of_write_everywhere(tmp_path: Path, consensus: str) -> None:
+async def test_replicated_all_write_is_visible_to_stale_reads_on_every_node(
+    tmp_path: Path, consensus: str
+) -> None:
     async with running(tmp_path, options=["--consensus", consensus]) as cluster:
         leader = await cluster.leader()
         for node in (leader, cluster.others(leader)[0]):
@@ -40,7 +42,7 @@ async def test_stale_reads_show_each_kind_of_write_everywhere(tmp_path: Path, co
                     assert await stale_values(cluster) == {expected}
 
 
-async def test_each_kind_of_write_names_a_missing_member_and_is_applied_once(tmp_path: Path) -> None:
+async def test_write_with_member_down_raises_not_replicated_but_is_applied_once(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         leader = await cluster.leader()
         missing, other = cluster.others(leader)
@@ -62,7 +64,9 @@ async def test_each_kind_of_write_names_a_missing_member_and_is_applied_once(tmp
                 await client.put("k", "v", replicated="some")  # type: ignore[arg-type]
 
 
-async def test_a_repeated_idempotency_key_waits_again(tmp_path: Path) -> None:
+async def test_retry_with_same_idempotency_key_waits_for_replication_without_reapplying(
+    tmp_path: Path,
+) -> None:
     async with running(tmp_path) as cluster:
         leader = await cluster.leader()
         missing = cluster.others(leader)[0]
@@ -77,21 +81,23 @@ async def test_a_repeated_idempotency_key_waits_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.deep
-async def test_a_write_waits_through_a_failover_until_the_member_is_back(tmp_path: Path) -> None:
+async def test_replicated_all_write_survives_leader_crash_and_succeeds_when_member_returns(
+    tmp_path: Path,
+) -> None:
     async with running(tmp_path) as cluster:
         leader = await cluster.leader()
-        asked, away = cluster.others(leader)
-        away.kill()
-        write = asyncio.create_task(cluster.put(asked, "k", "v", "?replicated=all&timeout=20s"))
+        contacted, stopped = cluster.others(leader)
+        stopped.kill()
+        write = asyncio.create_task(cluster.put(contacted, "k", "v", "?replicated=all&timeout=20s"))
         await asyncio.sleep(0.2)
         leader.kill()
         assert not write.done()
-        away.start()
+        stopped.start()
         assert (await write).status == 201
-        assert (await cluster.get(away, "k", "?consistency=stale")).raw == b"v"
+        assert (await cluster.get(stopped, "k", "?consistency=stale")).raw == b"v"
 
 
-async def test_a_learner_counts_until_it_is_removed(tmp_path: Path) -> None:
+async def test_replicated_all_write_waits_for_dead_learner_until_its_removal(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (first,) = cluster.nodes
         learner = start_new_node(cluster, "n2", first)
@@ -107,7 +113,7 @@ async def test_a_learner_counts_until_it_is_removed(tmp_path: Path) -> None:
         assert (await write).status == 200
 
 
-async def test_a_waiting_write_neither_holds_up_other_calls_nor_sends_them_away(tmp_path: Path) -> None:
+async def test_write_waiting_for_hung_member_does_not_delay_other_calls(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         leader = await cluster.leader()
         hung, other = cluster.others(leader)
@@ -124,7 +130,7 @@ async def test_a_waiting_write_neither_holds_up_other_calls_nor_sends_them_away(
 
 
 @pytest.mark.deep
-async def test_a_client_whose_node_hangs_learns_its_name_from_another(tmp_path: Path) -> None:
+async def test_not_replicated_error_names_hung_member_that_is_clients_first_endpoint(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         leader = await cluster.leader()
         hung = cluster.others(leader)[0]
@@ -135,13 +141,13 @@ async def test_a_client_whose_node_hangs_learns_its_name_from_another(tmp_path: 
 
 
 @pytest.mark.deep
-async def test_a_node_that_stops_says_that_the_write_was_applied(tmp_path: Path) -> None:
+async def test_shutdown_during_replication_wait_reports_write_as_applied(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         leader = await cluster.leader()
-        asked, missing = cluster.others(leader)
+        contacted, missing = cluster.others(leader)
         missing.kill()
-        write = asyncio.create_task(cluster.put(asked, "k", "v", "?replicated=all&timeout=50s"))
+        write = asyncio.create_task(cluster.put(contacted, "k", "v", "?replicated=all&timeout=50s"))
         await asyncio.sleep(0.2)
-        await asked.terminate()
+        await contacted.terminate()
         reply = await write
         assert (reply.body["outcome"], reply.body["members"]) == ("applied", [missing.name])

@@ -1,4 +1,4 @@
-"""A watch that is resumed at a member with a fault gets the same events as at the leader."""
+"""Tests for etcd watches that resume on a member that lags, restarted or needs a snapshot."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ OPTIONS: list[dict[str, Any]] = [{}, {"prev_kv": True}, {"prev_kv": True, "filte
 
 @pytest.fixture
 def cluster(loop: MemoryLoop, tmp_path: Path) -> Iterator[Cluster]:
-    """Its members keep little history in memory and in their logs."""
+    """A cluster whose members retain little history in memory and in their logs."""
     stack = AsyncExitStack()
     options = (*OFTEN, "--history-changes", "1")
     yield loop.run(stack.enter_async_context(running(tmp_path, options=options)))
@@ -35,7 +35,7 @@ def cluster(loop: MemoryLoop, tmp_path: Path) -> Iterator[Cluster]:
 
 
 def change_keys(server: Server) -> int:
-    """Writes four revisions, and returns the last one, which has an event for each filter."""
+    """Write four revisions, and return the last, which has an event for each filter."""
     for key in (b"w/b", b"w/a", b"w/a"):
         server.call("kv/put", key=key, value=key)
     both = [{"request_delete_range": {"key": b"w/b"}}, {"request_put": {"key": b"w/a", "value": b"txn"}}]
@@ -49,7 +49,7 @@ def push_out_of_memory(loop: MemoryLoop, server: Server) -> None:
 
 
 def watch(loop: MemoryLoop, stack: ExitStack, node: Node, request: dict[str, Any], api: str) -> Iterator[Any]:
-    """Creates a watch, and asks for its progress. Returns the further messages, as JSON."""
+    """Create a watch and request its progress. Return the subsequent messages, as JSON."""
     create = KEYS | request | {"progress_notify": True}
     requests: list[dict[str, Any]] = [{"create_request": create}, {"progress_request": {}}]
     if api == "grpc":
@@ -65,7 +65,7 @@ def watch(loop: MemoryLoop, stack: ExitStack, node: Node, request: dict[str, Any
 
 
 def events_of(messages: Iterator[Any], first: int, last: int) -> list[Any]:
-    """Reads up to the revision ``last``. Each header must be a correct point to resume after."""
+    """Read events up to revision ``last``. Each header must be a valid resume point."""
     events = []
     position = first - 1
     while position < last:
@@ -81,7 +81,7 @@ def events_of(messages: Iterator[Any], first: int, last: int) -> list[Any]:
 
 
 @pytest.mark.parametrize("fault", ["lags", "needs a snapshot", "got a snapshot", "restarted"])
-def test_all_members_send_the_same_events(
+def test_watch_resumed_on_recovering_member_gets_same_events_as_on_other_members(
     loop: MemoryLoop, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     leader = loop.run(cluster.leader())
@@ -99,10 +99,10 @@ def test_all_members_send_the_same_events(
         push_out_of_memory(loop, server)
     recent = change_keys(server)
     loop.skip(2)
-    firsts = compacted, compacted + 1, old, recent, recent + 1
+    start_revisions = compacted, compacted + 1, old, recent, recent + 1
     cases = [
         (options | {"start_revision": first}, api)
-        for first, options, api in product(firsts, OPTIONS, ("grpc", "gateway"))
+        for first, options, api in product(start_revisions, OPTIONS, ("grpc", "gateway"))
     ]
 
     with ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""With ``--add-self``, a node without data adds itself, and replaces the member that it was."""
+"""Tests for ``--add-self``: a node without data adds itself, and replaces the member with its id."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def start_empty(node: Node, by: Node) -> None:
 
 
 @pytest.mark.deep
-async def test_two_nodes_add_themselves_and_a_removed_one_stays_out(tmp_path: Path) -> None:
+async def test_new_nodes_add_themselves_but_removed_node_does_not_rejoin(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         _, n3 = (start_new_node(cluster, name, n1, "--add-self") for name in ("n2", "n3"))
@@ -73,7 +73,7 @@ async def test_two_nodes_add_themselves_and_a_removed_one_stays_out(tmp_path: Pa
         assert list(await roles(cluster, n1)) == ["n1", "n2"]
 
 
-async def test_a_node_that_lost_its_disk_replaces_itself_once_there_is_a_quorum(tmp_path: Path) -> None:
+async def test_node_with_lost_disk_replaces_itself_once_quorum_returns(tmp_path: Path) -> None:
     async with running(tmp_path, size=3) as cluster:
         n1, n2, n3 = cluster.nodes
         assert (await cluster.put(n1, "key", "value")).status == 201
@@ -89,7 +89,7 @@ async def test_a_node_that_lost_its_disk_replaces_itself_once_there_is_a_quorum(
         assert (await cluster.get(n1, "key")).raw == b"value"
 
 
-async def test_a_successor_at_a_new_address_needs_a_quorum_and_the_former_member_stays_out(
+async def test_replacement_at_new_address_waits_for_quorum_and_replaced_node_exits(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, size=3) as cluster:
@@ -111,7 +111,7 @@ async def test_a_successor_at_a_new_address_needs_a_quorum_and_the_former_member
         assert (await cluster.running_status(successor))["peer_address"] == successor.peer_address
 
 
-async def test_the_survivor_advises_a_recovery_only_if_a_majority_has_lost_its_data(tmp_path: Path) -> None:
+async def test_survivor_advises_recovery_only_if_majority_lost_its_data(tmp_path: Path) -> None:
     advice = "Too many members have lost their data"
     async with running(tmp_path, size=3) as cluster:
         n1, n2, n3 = cluster.nodes
@@ -129,7 +129,7 @@ async def test_the_survivor_advises_a_recovery_only_if_a_majority_has_lost_its_d
         assert b"no quorum. n1 can't reach n2, n3" in (await cluster.put(n1, "key", "other")).raw
 
 
-async def test_no_change_is_forced(tmp_path: Path) -> None:
+async def test_self_replacement_does_not_force_membership_changes(tmp_path: Path) -> None:
     async with running(tmp_path, size=3) as cluster:
         n1, _, n3 = cluster.nodes
         n3.kill()
@@ -140,23 +140,23 @@ async def test_no_change_is_forced(tmp_path: Path) -> None:
             await cluster.leader()
             successor = start_successor(cluster, "n3", n1)
             await until_voters(cluster, successor, "n1", "n2", "n3")
-        asked = {(type(call.args[1]).__name__, call.kwargs["force"]) for call in spy.call_args_list}
-        assert asked == {("RegisterIncarnation", False), ("RemoveMember", False), ("AddLearner", False)}
+        calls = {(type(call.args[1]).__name__, call.kwargs["force"]) for call in spy.call_args_list}
+        assert calls == {("RegisterIncarnation", False), ("RemoveMember", False), ("AddLearner", False)}
 
 
-async def test_a_node_that_was_added_at_another_address_before_it_had_data(tmp_path: Path) -> None:
+async def test_node_replaces_never_started_member_added_at_another_address(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         assert (await add(cluster, Node("n2", *reserve_ports(2), tmp_path / "never"), n1)).status == 200
         await until_voters(cluster, start_successor(cluster, "n2", n1), "n1", "n2")
 
 
-async def test_a_member_that_responds_or_is_silent_for_a_moment_is_not_replaced(tmp_path: Path) -> None:
+async def test_responsive_or_briefly_down_member_is_not_replaced(tmp_path: Path) -> None:
     async with running(tmp_path, size=3) as cluster:
         n1, _, n3 = cluster.nodes
         twin = start_successor(cluster, "n3", n1)
-        (refusal,) = await cluster.logged(twin, FAILED)
-        assert f"n3 at {n3.peer_address} responds" in refusal["reason"]
+        (rejection,) = await cluster.logged(twin, FAILED)
+        assert f"n3 at {n3.peer_address} responds" in rejection["reason"]
         for _ in range(3):
             n3.kill()
             await asyncio.sleep(4.5)
@@ -166,14 +166,14 @@ async def test_a_member_that_responds_or_is_silent_for_a_moment_is_not_replaced(
         await until_voters(cluster, n3, "n1", "n2", "n3")
 
 
-async def test_a_member_that_is_only_cut_off_from_the_asked_one_is_not_replaced(tmp_path: Path) -> None:
+async def test_member_partitioned_only_from_join_target_is_not_replaced(tmp_path: Path) -> None:
     async with running_with_relays(tmp_path) as (cluster, network):
-        asked, member = cluster.others(await cluster.leader())
-        network.disconnect(asked, member)
-        twin = start_successor(cluster, member.name, asked)
+        join_target, member = cluster.others(await cluster.leader())
+        network.disconnect(join_target, member)
+        twin = start_successor(cluster, member.name, join_target)
         await asyncio.sleep(ENOUGH_S)
-        listed = (await cluster.request("GET", asked, "/v1/cluster/members")).body["members"]
-        assert [each["id"] for each in listed if not each["healthy"]] == [member.name]
+        listed = (await cluster.request("GET", join_target, "/v1/cluster/members")).body["members"]
+        assert [entry["id"] for entry in listed if not entry["healthy"]] == [member.name]
         assert not twin.events(REMOVES)
 
 
@@ -193,15 +193,15 @@ async def test_slow_dns_does_not_cause_removal_of_live_member(
         Config, "client_url", property(lambda config: f"http://localhost:{config.listen.port}")
     )
     async with running_with_relays(tmp_path) as (cluster, network):
-        asked, member = cluster.others(await cluster.leader())
-        network.disconnect(asked, member)
-        twin = start_successor(cluster, member.name, asked)
+        join_target, member = cluster.others(await cluster.leader())
+        network.disconnect(join_target, member)
+        twin = start_successor(cluster, member.name, join_target)
         await asyncio.sleep(2 * ENOUGH_S)
         assert not twin.events(REMOVES)
         assert "responds" in twin.events(FAILED)[-1]["reason"]
 
 
-async def test_a_node_that_is_removed_before_it_has_data_stays_out(tmp_path: Path) -> None:
+async def test_node_removed_before_receiving_data_does_not_rejoin(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         n2 = start_new_node(cluster, "n2", n1, "--add-self", "--advertise-peer", "127.0.0.1:1")
@@ -211,7 +211,7 @@ async def test_a_node_that_is_removed_before_it_has_data_stays_out(tmp_path: Pat
         assert list(await roles(cluster, n1)) == ["n1"]
 
 
-async def test_only_a_node_without_data_follows_to_another_cluster(tmp_path: Path) -> None:
+async def test_only_node_without_data_joins_recreated_cluster(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         member = start_new_node(cluster, "n2", n1, "--add-self")
@@ -227,7 +227,7 @@ async def test_only_a_node_without_data_follows_to_another_cluster(tmp_path: Pat
         member.start()
         await until_voters(cluster, empty, "n1", "n3")
         await asyncio.sleep(ENOUGH_S)
-        assert [each["former_cluster_id"] for each in empty.events(CHANGED)] == [former_id]
+        assert [event["former_cluster_id"] for event in empty.events(CHANGED)] == [former_id]
         assert not member.events(CHANGED)
         assert (await cluster.running_status(member))["cluster_id"] == former_id
         assert list(await roles(cluster, n1)) == ["n1", "n3"]
@@ -235,7 +235,7 @@ async def test_only_a_node_without_data_follows_to_another_cluster(tmp_path: Pat
         await empty.terminate()
 
 
-async def test_an_embedded_node_follows_to_another_cluster(tmp_path: Path) -> None:
+async def test_embedded_node_without_data_joins_recreated_cluster(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         listen, peer_listen = (Address("127.0.0.1", port) for port in reserve_ports(2))
@@ -248,7 +248,7 @@ async def test_an_embedded_node_follows_to_another_cluster(tmp_path: Path) -> No
             await node.barrier()
 
 
-async def test_a_member_that_repairs_a_lost_log_keeps_its_cluster(tmp_path: Path) -> None:
+async def test_member_repairing_lost_log_does_not_join_recreated_cluster(tmp_path: Path) -> None:
     async with running(tmp_path, size=3) as cluster:
         n1, n2, n3 = cluster.nodes
         former_id = (await cluster.running_status(n3))["cluster_id"]

@@ -1,4 +1,4 @@
-"""Snapshots that are sent to followers, while nodes die and leaders change."""
+"""Tests for snapshot transfers to followers during crashes and leader changes."""
 
 from __future__ import annotations
 
@@ -21,36 +21,36 @@ SLOWLY = (*OFTEN, "--snapshot-send-bytes-per-s", "150000")
 
 
 @pytest.mark.deep
-async def test_a_node_that_was_down_gets_a_snapshot_and_entries(tmp_path: Path) -> None:
+async def test_restarted_follower_catches_up_from_snapshot_under_load(tmp_path: Path) -> None:
     async with running(tmp_path, options=OFTEN) as cluster:
         writes = Writes()
-        away = cluster.others(await cluster.leader())[0]
+        follower = cluster.others(await cluster.leader())[0]
         for number in range(2):  # the second time, it has a snapshot of its own
-            away.kill()
-            await write_beyond(cluster, [away], writes, f"load/{number}/", 500)
-            async with Load(cluster.others(away), f"more/{number}/", writes=writes) as load:
-                away.start()
-                await cluster.caught_up(away)
+            follower.kill()
+            await write_beyond(cluster, [follower], writes, f"load/{number}/", 500)
+            async with Load(cluster.others(follower), f"more/{number}/", writes=writes) as load:
+                follower.start()
+                await cluster.caught_up(follower)
                 await load.until_acknowledged(50)
-            assert len(await cluster.logged(away, "Snapshot installed", number + 1)) == number + 1
+            assert len(await cluster.logged(follower, "Snapshot installed", number + 1)) == number + 1
         assert not writes.failures
-        away.kill()
-        away.start()
-        await cluster.caught_up(away)
-        await writes.check(cluster, away, "")
-        cluster.others(away)[0].kill()
-        assert (await cluster.put(away, "after", "all")).status == 201
+        follower.kill()
+        follower.start()
+        await cluster.caught_up(follower)
+        await writes.check(cluster, follower, "")
+        cluster.others(follower)[0].kill()
+        assert (await cluster.put(follower, "after", "all")).status == 201
 
 
 async def until_receiving(cluster: Cluster, away: Node) -> None:
     """Wait until ``away`` has received a part of a snapshot."""
 
-    async def begun() -> bool:
+    async def has_started() -> bool:
         status = await cluster.status(away)
-        coming = status and status["snapshot"]["receiving"]
-        return bool(coming and coming["received_bytes"])
+        receiving = status and status["snapshot"]["receiving"]
+        return bool(receiving and receiving["received_bytes"])
 
-    await cluster.until(begun, f"{away.name} has received a part of a snapshot")
+    await cluster.until(has_started, f"{away.name} has received a part of a snapshot")
     assert not away.events("Snapshot installed")
 
 
@@ -66,51 +66,53 @@ async def followers_without_entries(cluster: Cluster, writes: Writes, away: int 
 
 
 @pytest.mark.deep
-async def test_the_leader_dies_while_it_sends_a_snapshot(tmp_path: Path) -> None:
+async def test_new_leader_sends_snapshot_after_old_leader_dies_mid_transfer(tmp_path: Path) -> None:
     async with running(tmp_path, options=SLOWLY) as cluster:
         writes = Writes()
-        (away,) = await followers_without_entries(cluster, writes)
+        (follower,) = await followers_without_entries(cluster, writes)
         leader = await cluster.leader()
-        await until_receiving(cluster, away)
+        await until_receiving(cluster, follower)
         leader.kill()
         await cluster.leader()
-        await cluster.caught_up(away)
-        (installed,) = await cluster.logged(away, "Snapshot installed")
-        assert installed["sender"] not in (leader.name, away.name)
-        assert not list(away.data_dir.glob("*.tmp"))
-        await writes.check(cluster, away, "")
+        await cluster.caught_up(follower)
+        (installed,) = await cluster.logged(follower, "Snapshot installed")
+        assert installed["sender"] not in (leader.name, follower.name)
+        assert not list(follower.data_dir.glob("*.tmp"))
+        await writes.check(cluster, follower, "")
 
 
 @pytest.mark.deep
-async def test_leadership_is_transferred_while_a_snapshot_is_sent(tmp_path: Path) -> None:
+async def test_new_leader_takes_over_sending_snapshot_after_leadership_transfer(tmp_path: Path) -> None:
     async with running(tmp_path, options=SLOWLY) as cluster:
         writes = Writes()
-        (away,) = await followers_without_entries(cluster, writes)
+        (follower,) = await followers_without_entries(cluster, writes)
         leader = await cluster.leader()
-        (other,) = cluster.others(leader, away)
-        await until_receiving(cluster, away)
-        handed = await cluster.request("POST", leader, "/v1/cluster/leader", json={"id": other.name})
-        assert handed.status == 200
-        await cluster.caught_up(away)
-        (installed,) = await cluster.logged(away, "Snapshot installed")
+        (other,) = cluster.others(leader, follower)
+        await until_receiving(cluster, follower)
+        response = await cluster.request("POST", leader, "/v1/cluster/leader", json={"id": other.name})
+        assert response.status == 200
+        await cluster.caught_up(follower)
+        (installed,) = await cluster.logged(follower, "Snapshot installed")
         assert installed["sender"] == other.name
         status = await cluster.running_status(leader)
         assert status["snapshot"]["sending"] == {}
-        await writes.check(cluster, away, "")
+        await writes.check(cluster, follower, "")
 
 
 @pytest.mark.deep
-async def test_a_follower_dies_while_it_receives_a_snapshot(tmp_path: Path) -> None:
+async def test_follower_killed_while_receiving_snapshot_catches_up_and_deletes_temp_file(
+    tmp_path: Path,
+) -> None:
     async with running(tmp_path, options=SLOWLY) as cluster:
         writes = Writes()
-        (away,) = await followers_without_entries(cluster, writes)
-        await until_receiving(cluster, away)
-        away.kill()
-        assert list(away.data_dir.glob("snapshot-*.tmp"))
-        away.start()
-        await cluster.caught_up(away)
-        assert not list(away.data_dir.glob("*.tmp"))
-        await writes.check(cluster, away, "")
+        (follower,) = await followers_without_entries(cluster, writes)
+        await until_receiving(cluster, follower)
+        follower.kill()
+        assert list(follower.data_dir.glob("snapshot-*.tmp"))
+        follower.start()
+        await cluster.caught_up(follower)
+        assert not list(follower.data_dir.glob("*.tmp"))
+        await writes.check(cluster, follower, "")
 
 
 @pytest.mark.deep
@@ -118,7 +120,7 @@ async def test_sending_two_snapshots_does_not_delay_heartbeats(
     loop: MemoryLoop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A follower would start an election if a heartbeat came more than 50 ms late."""
-    chunks_of = SnapshotReader.__iter__
+    original_iter = SnapshotReader.__iter__
 
     def from_a_slow_disk(reader: SnapshotReader) -> Iterator[bytes]:
         """A read outside a thread blocks the node's event loop."""
@@ -126,7 +128,7 @@ async def test_sending_two_snapshots_does_not_delay_heartbeats(
             blocked = cast(MemoryProcess, asyncio.get_running_loop())
             blocked.pause()
             loop.call_later(0.15, blocked.resume)
-        return chunks_of(reader)
+        return original_iter(reader)
 
     timeout = ("--election-timeout-min", "100ms", "--election-timeout-max", "110ms")
     async with running(tmp_path, size=5, options=(*SLOWLY, *timeout)) as cluster:
@@ -138,8 +140,8 @@ async def test_sending_two_snapshots_does_not_delay_heartbeats(
 
         async def both() -> bool:
             status = await cluster.status(leader)
-            ways = status["snapshot"]["sending"] if status else {}
-            return len(ways) == 2 and all(way["sent_bytes"] for way in ways.values())
+            transfers = status["snapshot"]["sending"] if status else {}
+            return len(transfers) == 2 and all(transfer["sent_bytes"] for transfer in transfers.values())
 
         await cluster.until(both, "both receive a snapshot")
         losses = [len(node.events("Leader lost")) for node in cluster.nodes]

@@ -1,4 +1,4 @@
-"""A node that stops answers its requests, and waits for clients only for a limited time."""
+"""Tests for graceful shutdown: pending requests get a response, and the wait for clients is bounded."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ from tests.support.cluster.harness import running
 from tests.support.virtual_time import advance
 
 
-async def test_sigterm_answers_requests_in_flight(tmp_path: Path) -> None:
-    """Without a majority, requests wait. A node that stops must respond to them with their outcome."""
+async def test_sigterm_fails_requests_waiting_for_quorum_with_shutting_down(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         leader = await cluster.leader()
         for node in cluster.others(leader):
@@ -33,8 +32,7 @@ async def test_sigterm_answers_requests_in_flight(tmp_path: Path) -> None:
         assert await leader.exit_code() == 0
 
 
-async def test_sigterm_does_not_wait_for_a_stalled_client(tmp_path: Path) -> None:
-    """A client has sent half a request."""
+async def test_node_exits_within_8_s_of_sigterm_despite_half_sent_request(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (node,) = cluster.nodes
         _, writer = await asyncio.open_connection("127.0.0.1", node.port)
@@ -47,8 +45,7 @@ async def test_sigterm_does_not_wait_for_a_stalled_client(tmp_path: Path) -> Non
         writer.close()
 
 
-async def test_a_stopping_node_finishes_its_requests(tmp_path: Path) -> None:
-    """It refuses new connections, and sends ``Connection: close``. Here, a write waits for a majority."""
+async def test_stopping_node_refuses_new_connections_but_finishes_pending_write(tmp_path: Path) -> None:
     async with running(tmp_path, options=["--drain-timeout", "20s"]) as cluster:
         leader = await cluster.leader()
         others = cluster.others(leader)
@@ -69,9 +66,9 @@ async def test_a_stopping_node_finishes_its_requests(tmp_path: Path) -> None:
 
         await cluster.until(refuses, "new connections are refused")
         writer.write(b"GET /v1/status HTTP/1.1\r\nHost: x\r\n\r\n")
-        answer = await reader.readuntil(b"\r\n\r\n")
-        assert answer.startswith(b"HTTP/1.1 200 ")
-        assert b"\r\nConnection: close\r\n" in answer
+        response = await reader.readuntil(b"\r\n\r\n")
+        assert response.startswith(b"HTTP/1.1 200 ")
+        assert b"\r\nConnection: close\r\n" in response
         writer.close()
         for node in others:
             node.signal(signal.SIGCONT)
@@ -79,7 +76,7 @@ async def test_a_stopping_node_finishes_its_requests(tmp_path: Path) -> None:
         assert await leader.exit_code() == 0
 
 
-async def test_leadership_is_transferred_before_requests_finish(tmp_path: Path) -> None:
+async def test_stopping_leader_transfers_leadership_before_requests_finish(tmp_path: Path) -> None:
     """The node is still waiting for the rest of a request."""
     async with running(tmp_path, options=["--drain-timeout", "600s"]) as cluster:
         leader = await cluster.leader()

@@ -1,4 +1,4 @@
-"""When a node tells systemd that it has started."""
+"""Tests for when a node sends its readiness notification to systemd."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ def ready_count(notify: Mock) -> int:
 
 
 @pytest.mark.parametrize("situation", ["bootstrap", "join", "restart"])
-async def test_node_without_quorum_is_ready_after_30_s(situation: str, notify: Mock, tmp_path: Path) -> None:
+async def test_node_without_quorum_reports_ready_after_30_s(
+    situation: str, notify: Mock, tmp_path: Path
+) -> None:
     async with running(tmp_path, start=situation == "restart") as cluster:
         if situation == "restart":
             for node in cluster.nodes:
@@ -54,7 +56,7 @@ async def test_nodes_with_quorum_report_ready_once(notify: Mock, tmp_path: Path)
         assert ready_count(notify) == 3
 
 
-async def test_catching_up_has_no_timeout(
+async def test_ready_notification_waits_for_catch_up_without_timeout(
     notify: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     barrier = AsyncMock(side_effect=TimedOut("behind"))
@@ -69,7 +71,7 @@ async def test_catching_up_has_no_timeout(
 
 
 @pytest.mark.parametrize("size", [1, 3])
-async def test_restore_has_no_timeout(
+async def test_ready_notification_waits_for_restore_without_timeout(
     size: int, notify: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "backup.snap"

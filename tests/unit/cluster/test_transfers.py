@@ -1,4 +1,4 @@
-"""Leadership transfers, on request and when a node stops. A rolling restart doesn't lose requests."""
+"""Tests for leadership transfers, on request and at shutdown."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def transfer(cluster: Cluster, through: Node, to: Node | None) -> str:
 
 
 @pytest.mark.deep
-async def test_a_rolling_restart_loses_no_request(tmp_path: Path) -> None:
+async def test_rolling_restart_fails_no_request_and_loses_no_write(tmp_path: Path) -> None:
     """Restart every node. Clients reconnect to another node after ``Connection: close``."""
     async with running(tmp_path) as cluster:
         writes = Writes()
@@ -39,15 +39,14 @@ async def test_a_rolling_restart_loses_no_request(tmp_path: Path) -> None:
         for node in cluster.nodes:
             await writes.check(cluster, node, "load/")
             assert any(event["event"] == "Stopping" for event in node.events())
-        (over,) = [
+        (transferred,) = [
             event for event in cluster.nodes[-1].events() if event["event"] == "Leadership transferred"
         ]
-        assert over["leader"] in ("n1", "n2")
+        assert transferred["leader"] in ("n1", "n2")
 
 
 @pytest.mark.deep
-async def test_transfers_under_load(tmp_path: Path) -> None:
-    """Requested through any node, to any node. No request fails, and each write is applied once."""
+async def test_leadership_transfers_under_load_fail_no_request_and_lose_no_write(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         writes = Writes()
         async with Load(cluster.nodes, "load/", writes=writes, writers=6) as load:
@@ -65,8 +64,7 @@ async def test_transfers_under_load(tmp_path: Path) -> None:
             await writes.check(cluster, node, "load/")
 
 
-async def test_a_transfer_to_a_stopped_node_is_rejected(tmp_path: Path) -> None:
-    """It is rejected through any node, and the leader stays in the same term."""
+async def test_transfer_to_stopped_node_is_rejected_and_leader_keeps_its_term(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         leader = await cluster.leader()
         down, other = cluster.others(leader)

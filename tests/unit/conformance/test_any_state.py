@@ -1,4 +1,4 @@
-"""What every role makes of what may come at any time: votes, PreVotes, answers nobody waits for, a tick.
+"""Tests for how each role handles vote requests, PreVotes, unsolicited messages and ticks.
 
 Scenarios that etcd-io/raft's ``raft_test.go`` tries in all states; docs/internals/conformance.md says which.
 """
@@ -32,7 +32,7 @@ ROLES = {"follower": Follower, "pre-candidate": PreCandidate, "candidate": Candi
 
 
 def in_role(role: str) -> Single:
-    """A node of five with the log 1, 1, and a vote in its term. As leader, it has heard nobody for long."""
+    """Return one of five nodes, with log terms 1, 1 and a vote cast. A leader has no recent peer contact."""
     single = Single(5, log=[1, 1], term=3, vote="n4")
     match role:
         case "pre-candidate":
@@ -41,7 +41,7 @@ def in_role(role: str) -> Single:
             single.stand()
         case "leader":
             single.lead()
-            # Time has passed, but no tick has told it that it lost its majority.
+            # Time has passed, but without a tick the leader hasn't detected the loss of its quorum.
             single.now_ms += 301
             single.node.set_time(single.now_ms)
     assert isinstance(single.node.role, ROLES[role])
@@ -49,8 +49,7 @@ def in_role(role: str) -> Single:
 
 
 @pytest.mark.parametrize("role", ROLES)
-def test_a_vote_of_a_later_term_is_granted_in_any_role(role: str) -> None:
-    """The term is taken, the old vote forgotten, the new one on disk before it leaves."""
+def test_vote_for_higher_term_is_granted_and_persisted_in_any_role(role: str) -> None:
     single = in_role(role)
     single.instant_disk = False
     single.receive("n2", RequestVote(Index(9), Term(9)), term=9)
@@ -63,7 +62,7 @@ def test_a_vote_of_a_later_term_is_granted_in_any_role(role: str) -> None:
 
 
 @pytest.mark.parametrize("role", ROLES)
-def test_a_vote_of_a_later_term_is_refused_to_a_stale_log_but_the_term_is_taken(role: str) -> None:
+def test_vote_request_with_stale_log_is_rejected_but_its_higher_term_is_adopted(role: str) -> None:
     single = in_role(role)
     sent = single.receive("n2", RequestVote(Index(1), Term(1)), term=9)
     assert messages(sent, RequestVoteReply, "n2") == [RequestVoteReply(granted=False)]
@@ -73,8 +72,9 @@ def test_a_vote_of_a_later_term_is_refused_to_a_stale_log_but_the_term_is_taken(
 
 @pytest.mark.parametrize("role", ROLES)
 @pytest.mark.parametrize(("last", "last_term", "granted"), [(9, 9, True), (1, 1, False)])
-def test_a_pre_vote_changes_no_role(role: str, last: int, last_term: int, granted: bool) -> None:
-    """Whatever is answered: neither term, vote, role nor timer move, and nothing goes to the disk."""
+def test_pre_vote_leaves_term_vote_role_and_timer_unchanged(
+    role: str, last: int, last_term: int, granted: bool
+) -> None:
     single = in_role(role)
     single.end_turn()
     due_ms = single.node.tick_due_at_ms
@@ -93,8 +93,9 @@ def test_a_pre_vote_changes_no_role(role: str, last: int, last_term: int, grante
 @pytest.mark.parametrize("voted_for", [None, "n1", "n2", "n3"])
 @pytest.mark.parametrize("last", range(4))
 @pytest.mark.parametrize("last_term", range(1, 4))
-def test_the_pre_vote_table(voted_for: str | None, last: int, last_term: int) -> None:
-    """Who has voted in this term may still help in the next; only the log counts."""
+def test_pre_vote_is_granted_for_up_to_date_log_regardless_of_current_vote(
+    voted_for: str | None, last: int, last_term: int
+) -> None:
     single = Single(log=[1, 2], term=4, vote=voted_for)
     sent = single.receive("n2", PreVote(Term(5), Index(last), Term(last_term)), term=4)
     granted = last_term > 2 or (last_term == 2 and last >= 2)
@@ -124,8 +125,7 @@ UNASKED["candidate"] = [UNASKED["follower"][0], *UNASKED["follower"][2:]]
     [(role, message) for role, unasked in UNASKED.items() for message in unasked],
     ids=lambda value: value if isinstance(value, str) else type(value).__name__,
 )
-def test_what_a_role_did_not_ask_for_changes_nothing(role: str, message: Message) -> None:
-    """Nobody comes from follower to leader, nor from leader to candidate, by an answer: also not by all."""
+def test_message_that_role_does_not_expect_is_ignored(role: str, message: Message) -> None:
     single = in_role(role)
     before = (single.node.current_term, single.node.voted_for, single.terms, single.node.commit_index)
     state = single.node.role
@@ -137,15 +137,14 @@ def test_what_a_role_did_not_ask_for_changes_nothing(role: str, message: Message
 
 
 @pytest.mark.parametrize("role", ["follower", "pre-candidate", "candidate"])
-def test_only_a_leader_beats(role: str) -> None:
-    """Until its own timer is due, time alone makes nobody else say anything; and then it is no heartbeat."""
+def test_non_leader_sends_nothing_before_timeout_and_then_only_pre_votes(role: str) -> None:
     single = in_role(role)
     assert single.wait(single.node.tick_due_at_ms - single.now_ms - 1) == []
-    assert {type(each.message) for each in single.time_out()} == {PreVote}
+    assert {type(envelope.message) for envelope in single.time_out()} == {PreVote}
 
 
 @pytest.mark.parametrize("role", ["candidate", "leader"])
-def test_who_leads_or_stands_does_not_stand_again_for_a_lost_link(role: str) -> None:
+def test_lost_connection_does_not_make_candidate_or_leader_start_election(role: str) -> None:
     single = in_role(role)
     state = single.node.role
     single.node.on_peer_lost(NodeId("n2"))
@@ -165,10 +164,10 @@ def hear(node: ConsensusNode, message: Message, term: int) -> list[Message]:
     ready = node.take_ready()
     if ready.write is not None:
         node.on_persisted(ready.write_id)
-    return [each.message for each in (*ready.messages, *ready.messages_after_persist)]
+    return [envelope.message for envelope in (*ready.messages, *ready.messages_after_persist)]
 
 
-def test_who_is_no_voter_never_stands() -> None:
+def test_non_voter_never_starts_election() -> None:
     node = outsider()
     for _ in range(5):
         node.tick(node.tick_due_at_ms)
@@ -178,7 +177,7 @@ def test_who_is_no_voter_never_stands() -> None:
     assert node.current_term == 0
 
 
-def test_who_is_no_voter_follows_and_votes() -> None:
+def test_non_voter_grants_votes_and_follows_leader() -> None:
     """Its configuration may be older than the others' (etcd#10998)."""
     node = outsider()
     assert hear(node, RequestVote(Index(0), Term(0)), 1) == [RequestVoteReply(granted=True)]
@@ -187,8 +186,7 @@ def test_who_is_no_voter_follows_and_votes() -> None:
     assert (node.leader, node.current_term) == ("n1", 2)
 
 
-def test_a_bundle_is_taken_once() -> None:
-    """What a turn led to is in one ``Ready``, and not in the next one again."""
+def test_take_ready_returns_each_output_only_once() -> None:
     single = Single(instant_disk=False)
     single.stand()
     single.write_done()
@@ -200,7 +198,7 @@ def test_a_bundle_is_taken_once() -> None:
     node.on_persisted(first.write_id)
     node.step(Envelope(NodeId("n2"), NodeId("n1"), Term(1), AppendEntriesReply(Index(1))))
     second = node.take_ready()
-    assert [each.index for each in second.committed] == [1]
+    assert [entry.index for entry in second.committed] == [1]
     third = node.take_ready()
     assert (
         third.messages,

@@ -1,4 +1,4 @@
-"""Elections of whole clusters: dead and better peers, drawn timeouts, cuts that leave few who can lead."""
+"""Tests for cluster-wide elections: dead or more up-to-date peers, random timeouts, partial partitions."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ROUNDS = 600
         (4, 2, 0, PreCandidate, 0),
         (5, 2, 0, Leader, 1),
         (5, 3, 0, PreCandidate, 0),
-        # those with a better log refuse, and let it know their later term
+        # peers with a more up-to-date log reject the request, and report their higher term
         (3, 0, 1, Leader, 3),
         (3, 0, 2, Follower, 2),
         (3, 1, 1, Follower, 2),
@@ -38,12 +38,12 @@ ROUNDS = 600
         (5, 0, 3, Follower, 2),
     ],
 )
-def test_outcomes_with_dead_and_better_peers(
+def test_election_is_won_only_with_majority_of_live_nodes_without_newer_log(
     size: int, dead: int, better: int, role: type, term: int
 ) -> None:
-    """n1 asks; the last ``dead`` are down, the first ``better`` peers have an entry of term 2.
+    """n1 campaigns. The last ``dead`` peers are down; the first ``better`` have an entry of term 2.
 
-    NB: a refusal may carry a later term: n1 takes it, waits another timeout, and asks again.
+    A rejection may carry a higher term. Then n1 adopts it, waits for another timeout, and campaigns again.
     """
     names = [f"n{i}" for i in range(1, size + 1)]
     cluster = Cluster(names, logs={name: entries(2) for name in names[1 : 1 + better]})
@@ -60,7 +60,7 @@ def test_outcomes_with_dead_and_better_peers(
 
 
 def candidates(size: int) -> Iterator[list[float]]:
-    """After how many ms each of ``size`` candidates, all of one moment, stands again; ``ROUNDS`` times."""
+    """Yield the election timeouts (ms) of ``size`` simultaneous candidates, ``ROUNDS`` times."""
     for seed in range(ROUNDS):
         cluster = Cluster([f"n{i}" for i in range(1, size + 1)], seed=seed)
         cluster.now_ms = RaftTiming().election_timeout_max_ms
@@ -68,9 +68,9 @@ def candidates(size: int) -> Iterator[list[float]]:
         for server in cluster.living:
             cluster.tick(server.node_id)
         cluster.settle()
-        standing = [server.node for server in cluster.living if server.node]
-        assert all(isinstance(node.role, Candidate) for node in standing)
-        yield [node.tick_due_at_ms - cluster.now_ms for node in standing]
+        nodes = [server.node for server in cluster.living if server.node]
+        assert all(isinstance(node.role, Candidate) for node in nodes)
+        yield [node.tick_due_at_ms - cluster.now_ms for node in nodes]
 
 
 def drop_votes(cluster: Cluster) -> None:
@@ -83,20 +83,19 @@ def drop_votes(cluster: Cluster) -> None:
     pytest.MonkeyPatch().setattr(cluster, "send", send_but_votes)
 
 
-def test_candidates_timeouts_are_spread_over_the_whole_interval() -> None:
+def test_candidate_election_timeouts_are_spread_over_whole_interval() -> None:
     """5.2: each candidate restarts its randomized election timeout at the start of an election."""
     timing = RaftTiming()
     low = timing.election_timeout_min_ms
     high = timing.election_timeout_max_ms
-    draws = [each for waits in candidates(3) for each in waits]
-    assert all(low <= each <= high for each in draws)
+    draws = [timeout for waits in candidates(3) for timeout in waits]
+    assert all(low <= timeout <= high for timeout in draws)
     tenth = (high - low) / 10
-    assert {int((each - low) // tenth) for each in draws} >= set(range(10))
+    assert {int((timeout - low) // tenth) for timeout in draws} >= set(range(10))
 
 
 @pytest.mark.deep
-def test_candidates_seldom_stand_again_at_once() -> None:
-    """Two that split a vote ask again within a millisecond of each other in few rounds."""
+def test_candidates_rarely_time_out_within_one_millisecond_of_each_other() -> None:
     close = 0
     for waits in candidates(5):
         first, second, *_ = sorted(waits)
@@ -105,7 +104,7 @@ def test_candidates_seldom_stand_again_at_once() -> None:
 
 
 def only(cluster: Cluster, *pairs: tuple[str, str]) -> None:
-    """From now on, those who hear each other are these and nobody else."""
+    """Cut all links except those in ``pairs``."""
     names = list(cluster.servers)
     for one in names:
         for other in names:
@@ -116,7 +115,7 @@ def only(cluster: Cluster, *pairs: tuple[str, str]) -> None:
 
 
 def constrained(behind: tuple[str, ...], seed: int, paxos: Collection[str] = ()) -> Cluster:
-    """n3 led and is cut off from all; the others hear only n1. ``behind`` lack its last committed entry."""
+    """Isolate the leader n3, and connect the others only to n1. ``behind`` lack the last committed entry."""
     cluster = Cluster([f"n{i}" for i in range(1, 6)], seed=seed, paxos=paxos)
     cluster.elect("n3")
     for name in behind:
@@ -131,21 +130,21 @@ def constrained(behind: tuple[str, ...], seed: int, paxos: Collection[str] = ())
 
 
 @pytest.mark.parametrize("seed", range(scaled(5)))
-def test_a_hub_with_a_log_that_a_majority_accepts_is_elected(seed: int) -> None:
-    """E10, constrained election: only n1 hears a majority, and n1 has what was committed."""
+def test_only_node_reaching_majority_is_elected_if_its_log_is_up_to_date(seed: int) -> None:
+    """E10, constrained election: only n1 reaches a majority, and it has all committed entries."""
     cluster = constrained(("n4", "n5"), seed)
     assert cluster.run(10_000, lambda: cluster.leaders == ["n1"])
     assert cluster.propose("n1", b"b")
-    there = [cluster.servers[name].applied for name in ("n1", "n2", "n4", "n5")]
-    assert cluster.run(1000, lambda: all(applied and applied[-1].data == b"b" for applied in there))
+    logs = [cluster.servers[name].applied for name in ("n1", "n2", "n4", "n5")]
+    assert cluster.run(1000, lambda: all(applied and applied[-1].data == b"b" for applied in logs))
 
 
 @pytest.mark.parametrize("seed", range(scaled(5)))
-def test_a_hub_with_a_stale_log_elects_nobody_and_breaks_nothing(seed: int) -> None:
-    """E10, constrained election: n1 alone hears a majority, and lacks what n2 and n3 and n4 have on disk.
+def test_raft_elects_no_leader_while_only_node_with_stale_log_reaches_majority(seed: int) -> None:
+    """E10, constrained election: only n1 reaches a majority, and it lacks an entry of n2, n3 and n4.
 
-    Nobody may lead: who has the entry hears too few. Raft has no way out of this shape
-    (docs/reference/guarantees.md); what counts is that nothing is lost, and that one more link ends it.
+    Raft can't make progress in this topology (docs/reference/guarantees.md). But nothing may be lost, and one
+    more link must end the outage.
     """
     cluster = constrained(("n1", "n5"), seed)
     cluster.run(5_000)
@@ -156,25 +155,27 @@ def test_a_hub_with_a_stale_log_elects_nobody_and_breaks_nothing(seed: int) -> N
     assert cluster.leaders in (["n2"], ["n4"])
     cluster.heal()
     applied = [server.applied for server in cluster.servers.values()]
-    assert cluster.run(10_000, lambda: all(len(each) >= 3 for each in applied))
-    assert {each[1].data for each in applied} == {b"a"}
+    assert cluster.run(10_000, lambda: all(len(log) >= 3 for log in applied))
+    assert {log[1].data for log in applied} == {b"a"}
 
 
 @pytest.mark.parametrize("paxos", [("n1", "n2", "n3", "n4", "n5"), ("n1",)], ids=["all", "mixed"])
 @pytest.mark.parametrize("seed", range(scaled(5)))
-def test_a_hub_with_a_stale_log_is_elected_with_paxos(seed: int, paxos: tuple[str, ...]) -> None:
-    """The same cut. n2 or n4 sends n1 with its vote what n1 lacks, so n1 leads and nothing is lost."""
+def test_paxos_elects_node_with_stale_log_that_alone_reaches_majority(
+    seed: int, paxos: tuple[str, ...]
+) -> None:
+    """n2 or n4 sends the missing entry with its vote, so nothing is lost."""
     cluster = constrained(("n1", "n5"), seed, paxos)
     assert cluster.run(2 * cluster.timing.election_timeout_max_ms, lambda: cluster.leaders == ["n1"])
     assert cluster.propose("n1", b"b")
-    there = [cluster.servers[name].applied for name in ("n1", "n2", "n4", "n5")]
-    assert cluster.run(1000, lambda: all(applied and applied[-1].data == b"b" for applied in there))
-    assert {applied[1].data for applied in there} == {b"a"}
+    logs = [cluster.servers[name].applied for name in ("n1", "n2", "n4", "n5")]
+    assert cluster.run(1000, lambda: all(applied and applied[-1].data == b"b" for applied in logs))
+    assert {applied[1].data for applied in logs} == {b"a"}
 
 
 @pytest.mark.parametrize("seed", range(scaled(5)))
-def test_those_who_lost_the_leader_do_not_take_turns_with_it(seed: int) -> None:
-    """E10, chained: n4 and n5 hear all but the leader n1; n2 and n3 hear all, and refuse to vote."""
+def test_followers_partitioned_only_from_leader_do_not_depose_leader(seed: int) -> None:
+    """E10, chained: n4 and n5 reach all but the leader n1. n2 and n3 reach all, and deny their votes."""
     cluster = Cluster([f"n{i}" for i in range(1, 6)], seed=seed)
     cluster.elect("n1")
     for name in ("n4", "n5"):

@@ -1,8 +1,8 @@
-"""The scenarios of MIT 6.5840's key-value labs (2 and 4), in virtual time.
+"""Tests for the scenarios of MIT 6.5840's key-value labs (2 and 4), in virtual time.
 
-The generic test, with its dimensions (clients, an unreliable network, crashes of all, repartitioning), is a
-run of the simulator with a plan of just these: it checks linearizability, and that each write is applied
-once, as it goes (docs/internals/simulator.md). The rest asks replicas directly.
+The labs' generic test (clients, unreliable network, full-cluster crashes, partitions) runs in the simulator,
+which checks linearizability and exactly-once writes (docs/internals/simulator.md). The other tests drive
+replicas directly.
 """
 
 from __future__ import annotations
@@ -115,7 +115,9 @@ SCENARIOS = {
 
 
 @pytest.mark.parametrize("name", spread(SCENARIOS, 12))
-def test_generic(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lab_scenario_injects_its_faults_and_passes_simulator_checks(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     scenario = SCENARIOS[name]
     monkeypatch.setattr(run_module, "draw_plan", lambda *_: scenario.plan())
     probes = Counter[str]()
@@ -136,7 +138,7 @@ def test_generic(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
         assert report.node_count == scenario.servers
         probes.update(report.probes)
         outcomes.update(report.outcomes)
-    assert outcomes["ok"] > 20 * SEEDS, outcomes  # else it would show nothing
+    assert outcomes["ok"] > 20 * SEEDS, outcomes  # otherwise the run proves nothing
     assert bool(probes["fault mass_power_cut"]) is scenario.crashes
     assert bool(probes["fault split"]) is scenario.partitions
     assert bool(probes["frame lost"]) is scenario.unreliable
@@ -144,27 +146,27 @@ def test_generic(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert bool(during_faults["start from a snapshot"]) is (scenario.snapshots and scenario.crashes)
     assert probes["snapshot installed"] or not scenario.long_cuts
     if not (scenario.crashes or scenario.partitions or scenario.unreliable or scenario.long_cuts):
-        # NB: at the end the simulator leaves a minority behind, with what its clients asked just then.
+        # At the end, the simulator abandons a minority, along with its clients' pending requests.
         assert outcomes.total() - outcomes["ok"] <= SEEDS * scenario.clients
 
 
 @pytest.mark.parametrize("through", ["leader", "follower"])
-def test_a_write_waits_for_no_heartbeat(through: str) -> None:
-    """TestSpeed4B: one write after the other, each within a third of a heartbeat, in virtual time."""
+def test_sequential_writes_average_under_third_of_heartbeat_interval(through: str) -> None:
+    """TestSpeed4B, in virtual time."""
     lab = Lab(3)
     leader = lab.leader()
     lab.run(100)
     name = leader if through == "leader" else lab.others(leader)[0]
-    began_ms = lab.now_ms
+    started_ms = lab.now_ms
     for number in range(200):
         data = b"%d" % number
         assert lab.propose(name, data)
         assert lab.run(1000, lambda data=data: name in lab.where.get(data, {}))  # type: ignore[misc]
-    assert (lab.now_ms - began_ms) / 200 < HEARTBEAT_MS / 3
+    assert (lab.now_ms - started_ms) / 200 < HEARTBEAT_MS / 3
 
 
 class Parted(Cluster):
-    """Five replicas in two parts that don't hear each other, until ``minority`` is emptied."""
+    """Five replicas that are partitioned in two until ``minority`` is emptied."""
 
     def __init__(self, seed: int = 0) -> None:
         self.minority: set[str] = set()
@@ -175,7 +177,7 @@ class Parted(Cluster):
             super().send(envelope)
 
     def part(self) -> tuple[Server, Server, list[Server]]:
-        """Put the leader and a follower into the minority: both, and the others."""
+        """Put the leader and a follower into the minority. Return both, and the other servers."""
         leader = self.elect()
         ally, *rest = self.followers
         self.minority = {leader.name, ally.name}
@@ -183,7 +185,7 @@ class Parted(Cluster):
 
 
 @pytest.mark.parametrize("seed", range(scaled(5)))
-def test_a_minority_completes_nothing_until_it_is_heard_again(seed: int) -> None:
+def test_minority_completes_no_request_until_partition_heals(seed: int) -> None:
     """TestOnePartition4B: writes and reads on either side."""
     cluster = Parted(seed)
     leader, ally, rest = cluster.part()
@@ -209,8 +211,8 @@ def test_a_minority_completes_nothing_until_it_is_heard_again(seed: int) -> None
 
 
 @pytest.mark.parametrize("seed", range(scaled(5)))
-def test_what_a_minority_leader_took_is_decided_once_it_is_heard_again(seed: int) -> None:
-    """TestLeaderPartition4A: a hundred writes get no answer in the minority, and afterwards one each."""
+def test_writes_sent_to_minority_leader_are_applied_once_after_partition_heals(seed: int) -> None:
+    """TestLeaderPartition4A."""
     cluster = Parted(seed)
     leader, _, rest = cluster.part()
     for number in range(100):
@@ -223,12 +225,12 @@ def test_what_a_minority_leader_took_is_decided_once_it_is_heard_again(seed: int
     cluster.advance(100)
     cluster.minority = set()
     cluster.advance(5000)
-    answers = [leader.answer(b"%d" % number) for number in range(100)]
-    assert all(isinstance(each, PutResult) and each.created for each in answers)
+    results = [leader.answer(b"%d" % number) for number in range(100)]
+    assert all(isinstance(result, PutResult) and result.created for result in results)
     assert {server.machine.store.revision for server in cluster.living} == {103}
 
 
-def test_a_snapshot_holds_no_compacted_history() -> None:
+def test_snapshot_is_small_after_history_compaction() -> None:
     """TestSnapshotSize4C: a key that was written two hundred times is in it once, and the log is empty.
     The lab's store keeps no old revisions, so they are compacted first.
     """

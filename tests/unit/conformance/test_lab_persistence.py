@@ -1,5 +1,6 @@
-"""The scenarios of MIT 6.5840's Raft lab (3C) on the core: crashes and restarts, Figure 8, lost and late
-messages, churn. Disks are instant or hold writes back; a crash loses what they hold back.
+"""Tests for the consensus core from MIT 6.5840's Raft lab 3C: restarts, Figure 8, message loss, churn.
+
+Disks either write instantly or queue their writes. A crash loses the queued writes.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ def restart(lab: Lab, *names: str) -> None:
 
 
 @seeds
-def test_restarts_of_all_and_of_some(seed: int) -> None:
-    """TestPersist13C: all at once, then a leader, then a follower that missed something."""
+def test_committed_entries_survive_restart_of_cluster_leader_or_follower(seed: int) -> None:
+    """TestPersist13C."""
     lab = Lab(3, seed=seed)
     lab.one(b"11", 3)
     restart(lab, *lab.names)
@@ -47,7 +48,7 @@ def test_restarts_of_all_and_of_some(seed: int) -> None:
 
 
 @seeds
-def test_alternating_majorities(seed: int) -> None:
+def test_committed_entries_survive_alternating_minority_and_majority_crashes(seed: int) -> None:
     """TestPersist23C: of five, two crash, then the other three; the first two and one of those come back."""
     lab = Lab(5, seed=seed)
     expected = []
@@ -76,8 +77,8 @@ def test_alternating_majorities(seed: int) -> None:
 
 
 @seeds
-def test_a_cut_off_leader_and_a_crashed_follower_come_back(seed: int) -> None:
-    """TestPersist33C: the one that was cut off restarts and must not lead without what the other had."""
+def test_entry_missed_by_partitioned_follower_survives_crash_of_other_nodes(seed: int) -> None:
+    """TestPersist33C: the follower that missed the entry must not become the leader."""
     lab = Lab(3, seed=seed)
     lab.one(b"101", 3)
     leader = lab.leader()
@@ -97,10 +98,11 @@ def test_a_cut_off_leader_and_a_crashed_follower_come_back(seed: int) -> None:
 
 @pytest.mark.parametrize("paxos", [False, True], ids=["raft", "paxos"])
 @pytest.mark.parametrize("seed", range(scaled(8)))
-def test_figure_8(seed: int, paxos: bool) -> None:
-    """TestFigure83C: leaders crash right after they took something, some with it on disk, most without.
+def test_logs_converge_after_repeated_leader_crashes_of_figure_8(seed: int, paxos: bool) -> None:
+    """TestFigure83C: leaders crash right after a proposal, usually before it is persisted.
 
-    NB: an entry a message, one at a time: so that an old entry can be on a majority before the new term's is.
+    Entries are sent one at a time, so that an old entry can reach a majority before the new term's entry
+    does.
     """
     lab = Lab(5, seed=seed, limits=RaftLimits(max_append_bytes=1, max_inflight_messages=1), paxos=paxos)
     lab.one(b"first", 1)
@@ -131,7 +133,7 @@ def test_figure_8(seed: int, paxos: bool) -> None:
 
 
 def write_something(lab: Lab) -> None:
-    """Each disk gets on a little, or not."""
+    """Complete up to three queued writes on each disk."""
     for server in list(lab.living):
         for _ in range(lab.random.randrange(4)):
             if server.disk.queue and server.node is not None:
@@ -139,12 +141,12 @@ def write_something(lab: Lab) -> None:
 
 
 @seeds
-def test_agreement_on_an_unreliable_network(seed: int) -> None:
-    """TestUnreliableAgree3C: five at a time, thirty times; nothing twice, for no leader is lost for good."""
+def test_all_nodes_apply_all_proposals_on_unreliable_network(seed: int) -> None:
+    """TestUnreliableAgree3C: thirty rounds of five concurrent proposals."""
     lab = Lab(5, seed=seed, reliable=False)
     expected = []
     for number in range(30):
-        batches = [b"%d.%d" % (number, each) for each in range(5)]
+        batches = [b"%d.%d" % (number, i) for i in range(5)]
         expected += batches
         lab.all_of(batches, 1)
     lab.one(b"last", 5)
@@ -153,8 +155,8 @@ def test_agreement_on_an_unreliable_network(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(scaled(8)))
-def test_figure_8_on_an_unreliable_network(seed: int) -> None:
-    """TestFigure8Unreliable3C: leaders are cut off, later most replies come seconds late and out of order."""
+def test_logs_converge_after_repeated_leader_partitions_on_unreliable_network(seed: int) -> None:
+    """TestFigure8Unreliable3C: from round 40, most replies arrive seconds late and out of order."""
     lab = Lab(5, seed=seed, reliable=False)
     lab.one(b"first", 1)
     for number in range(120):
@@ -180,9 +182,7 @@ def test_figure_8_on_an_unreliable_network(seed: int) -> None:
 
 @dataclass
 class Churner:
-    """A client that offers one value after the other, at any server, again after a while; and notes those
-    that it saw applied.
-    """
+    """A client that proposes values to random servers, with retries, and records the applied values."""
 
     lab: Lab
     name: bytes
@@ -207,8 +207,7 @@ class Churner:
 @pytest.mark.deep
 @pytest.mark.parametrize("reliable", [True, False], ids=["TestReliableChurn3C", "TestUnreliableChurn3C"])
 @seeds
-def test_churn(reliable: bool, seed: int) -> None:
-    """What a client saw committed is in the final log, whoever crashed or was cut off meanwhile."""
+def test_applied_values_survive_random_crashes_and_partitions(reliable: bool, seed: int) -> None:
     lab = Lab(5, seed=seed, reliable=reliable)
     clients = [Churner(lab, b"%d" % number) for number in range(3)]
     for _ in range(20):

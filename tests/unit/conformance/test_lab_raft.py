@@ -1,4 +1,4 @@
-"""The scenarios of MIT 6.5840's Raft lab (3A, 3B) on the core: elections and agreement."""
+"""Tests for the consensus core from MIT 6.5840's Raft labs 3A and 3B: elections and agreement."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ seeds = pytest.mark.parametrize("seed", range(scaled(5)))
 
 
 def count_requests(lab: Lab) -> list[Envelope]:
-    """The requests that leave from now on, in a list that grows."""
+    """Return a list that collects all requests sent from now on."""
     requests: list[Envelope] = []
     lab.on_send = lambda sent: requests.append(sent) if isinstance(sent.message, REQUESTS) else None
     return requests
@@ -34,8 +34,8 @@ def count_requests(lab: Lab) -> list[Envelope]:
 
 
 @seeds
-def test_initial_election(seed: int) -> None:
-    """TestInitialElection3A: one leader; the term is one for all, and stays."""
+def test_initial_election_yields_stable_leader_and_term(seed: int) -> None:
+    """TestInitialElection3A."""
     lab = Lab(3, seed=seed)
     leader = lab.leader()
     lab.run(50)
@@ -47,8 +47,8 @@ def test_initial_election(seed: int) -> None:
 
 
 @seeds
-def test_reelection(seed: int) -> None:
-    """TestReElection3A: no leader where there is no majority, and one as soon as there is again."""
+def test_reelection_needs_majority_and_rejoining_node_does_not_disrupt_leader(seed: int) -> None:
+    """TestReElection3A."""
     lab = Lab(3, seed=seed)
     first = lab.leader()
     lab.disconnect(first)
@@ -73,8 +73,8 @@ def test_reelection(seed: int) -> None:
 
 
 @seeds
-def test_many_elections(seed: int) -> None:
-    """TestManyElections3A: three of seven are away, others each time; the four elect, and all seven do."""
+def test_seven_nodes_have_leader_whenever_three_random_nodes_are_disconnected(seed: int) -> None:
+    """TestManyElections3A."""
     lab = Lab(7, seed=seed)
     lab.leader()
     for _ in range(10):
@@ -90,8 +90,8 @@ def test_many_elections(seed: int) -> None:
 
 
 @seeds
-def test_basic_agreement(seed: int) -> None:
-    """TestBasicAgree3B: one index after the other, behind the leader's no-op; nothing before it is asked."""
+def test_sequential_proposals_commit_at_consecutive_indexes(seed: int) -> None:
+    """TestBasicAgree3B. Index 1 is the leader's no-op."""
     lab = Lab(5, seed=seed)
     lab.leader()
     lab.run(100)
@@ -102,20 +102,20 @@ def test_basic_agreement(seed: int) -> None:
 
 
 @seeds
-def test_bytes_are_sent_once_to_each(seed: int) -> None:
-    """TestRPCBytes3B: each command goes to each peer once."""
+def test_each_command_is_sent_to_each_peer_once(seed: int) -> None:
+    """TestRPCBytes3B."""
     lab = Lab(3, seed=seed)
     lab.one(b"first", 3)
     requests = count_requests(lab)
     for number in range(10):
         lab.one(b"%d" % number * 5000, 3)
-    appends = [each.message for each in requests if isinstance(each.message, AppendEntries)]
-    assert sum(len(entry.data) for each in appends for entry in each.entries) == 2 * 10 * 5000
+    appends = [request.message for request in requests if isinstance(request.message, AppendEntries)]
+    assert sum(len(entry.data) for append in appends for entry in append.entries) == 2 * 10 * 5000
 
 
 @seeds
-def test_failing_followers(seed: int) -> None:
-    """TestFollowerFailure3B: with one of three it goes on, with both it doesn't."""
+def test_three_nodes_commit_with_one_follower_disconnected_but_not_both(seed: int) -> None:
+    """TestFollowerFailure3B."""
     lab = Lab(3, seed=seed)
     lab.one(b"101", 3)
     leader = lab.leader()
@@ -133,8 +133,8 @@ def test_failing_followers(seed: int) -> None:
 
 
 @seeds
-def test_failing_leaders(seed: int) -> None:
-    """TestLeaderFailure3B: the first, then the second; the third is alone."""
+def test_three_nodes_commit_after_losing_first_leader_but_not_second(seed: int) -> None:
+    """TestLeaderFailure3B."""
     lab = Lab(3, seed=seed)
     lab.one(b"101", 3)
     first = lab.leader()
@@ -150,12 +150,12 @@ def test_failing_leaders(seed: int) -> None:
 
 
 @seeds
-def test_who_was_away_agrees_again(seed: int) -> None:
-    """TestFailAgree3B: a follower comes back and catches up."""
+def test_reconnected_follower_applies_missed_entries(seed: int) -> None:
+    """TestFailAgree3B."""
     lab = Lab(3, seed=seed)
     lab.one(b"101", 3)
-    away = lab.others(lab.leader())[0]
-    lab.disconnect(away)
+    follower = lab.others(lab.leader())[0]
+    lab.disconnect(follower)
     for data in (b"102", b"103"):
         lab.one(data, 2)
     lab.run(ELECTION_MS)
@@ -165,14 +165,14 @@ def test_who_was_away_agrees_again(seed: int) -> None:
     lab.one(b"106", 3)
     lab.run(ELECTION_MS)
     lab.one(b"107", 3)
-    assert [entry.data for entry in lab.servers[away].applied if entry.data] == [
+    assert [entry.data for entry in lab.servers[follower].applied if entry.data] == [
         b"101", b"102", b"103", b"104", b"105", b"106", b"107",
     ]  # fmt: skip
 
 
 @seeds
-def test_no_agreement_with_too_many_away(seed: int) -> None:
-    """TestFailNoAgree3B: what three of five didn't see isn't committed; its index is taken again, or kept."""
+def test_entry_is_not_committed_while_majority_is_disconnected(seed: int) -> None:
+    """TestFailNoAgree3B: afterwards, the entry is either overwritten or applied everywhere."""
     lab = Lab(5, seed=seed)
     assert lab.one(b"10", 5) == 2
     leader = lab.leader()
@@ -182,28 +182,28 @@ def test_no_agreement_with_too_many_away(seed: int) -> None:
     lab.run(2 * ELECTION_MS)
     assert lab.holders(b"20") == 0
     lab.connect()
-    # The new leader's no-op is before it, and "20" too if one that had it was elected.
+    # The new leader's no-op precedes "30". So does "20", if the new leader had it.
     assert lab.one(b"30", 5) in (4, 5)
     lab.one(b"1000", 5)
     assert lab.holders(b"20") in (0, 5)
 
 
 @seeds
-def test_proposals_of_one_moment(seed: int) -> None:
-    """TestConcurrentStarts3B: five that wait for nothing, in one term, get five indexes."""
+def test_concurrent_proposals_commit_at_consecutive_indexes_in_same_term(seed: int) -> None:
+    """TestConcurrentStarts3B."""
     lab = Lab(3, seed=seed)
     leader = lab.leader()
     (term,) = lab.terms
     batches = [b"%d" % number for number in range(5)]
-    assert all(lab.propose(leader, each) for each in batches)
-    assert lab.run(100, lambda: all(lab.holders(each) == 3 for each in batches))
-    assert [lab.where[each][leader] for each in batches] == [2, 3, 4, 5, 6]
+    assert all(lab.propose(leader, batch) for batch in batches)
+    assert lab.run(100, lambda: all(lab.holders(batch) == 3 for batch in batches))
+    assert [lab.where[batch][leader] for batch in batches] == [2, 3, 4, 5, 6]
     assert lab.terms == {term}
 
 
 @seeds
-def test_a_cut_off_leader_comes_back_with_entries_of_its_own(seed: int) -> None:
-    """TestRejoin3B: its tail that nobody else has gives way."""
+def test_uncommitted_entries_of_rejoining_leader_are_discarded(seed: int) -> None:
+    """TestRejoin3B."""
     lab = Lab(3, seed=seed)
     lab.one(b"101", 3)
     first = lab.leader()
@@ -222,10 +222,8 @@ def test_a_cut_off_leader_comes_back_with_entries_of_its_own(seed: int) -> None:
 
 
 @seeds
-def test_backing_up_over_many_wrong_entries(seed: int) -> None:
-    """TestBackup3B: fifty entries at a time that are never committed, in two partitions one after the other;
-    they cost refusals by the term, not by the entry.
-    """
+def test_long_divergent_logs_are_repaired_with_few_rejections(seed: int) -> None:
+    """TestBackup3B: two partitions leave fifty uncommitted entries each. Backtracking skips whole terms."""
     lab = Lab(5, seed=seed)
     lab.one(b"first", 5)
     first = lab.leader()
@@ -242,9 +240,9 @@ def test_backing_up_over_many_wrong_entries(seed: int) -> None:
     assert all(lab.propose(second, b"wrong 2 %d" % i) for i in range(50))
     lab.run(100)
     lab.disconnect(*lab.names)
-    refusals: list[Envelope] = []
+    rejections: list[Envelope] = []
     lab.on_send = lambda sent: (
-        refusals.append(sent) if isinstance(sent.message, AppendEntriesRejection) else None
+        rejections.append(sent) if isinstance(sent.message, AppendEntriesRejection) else None
     )
     lab.connect(first, ally, away)
     lab.all_of([b"right 2 %d" % i for i in range(50)], 3)
@@ -254,12 +252,12 @@ def test_backing_up_over_many_wrong_entries(seed: int) -> None:
         applied = [entry.data for entry in server.applied if entry.data]
         assert len(applied) == 102
         assert not any(data.startswith(b"wrong") for data in applied)
-    assert len(refusals) <= 20
+    assert len(rejections) <= 20
 
 
 @seeds
-def test_no_more_messages_than_needed(seed: int) -> None:
-    """TestCount3B: requests until there is a leader; for ten entries; in an idle second."""
+def test_request_count_is_bounded_for_election_replication_and_idle_cluster(seed: int) -> None:
+    """TestCount3B."""
     lab = Lab(3, seed=seed)
     requests = count_requests(lab)
     leader = lab.leader()

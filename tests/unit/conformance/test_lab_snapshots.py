@@ -1,5 +1,6 @@
-"""The scenarios of MIT 6.5840's Raft lab (3D) on the core: every server takes a snapshot every few entries
-and keeps nothing before it, so who is away for longer than that is sent one.
+"""Tests for the consensus core from MIT 6.5840's Raft lab 3D: snapshots.
+
+Every server takes a snapshot every few entries and compacts its log, so a lagging server needs a snapshot.
 """
 
 from __future__ import annotations
@@ -22,8 +23,10 @@ seeds = pytest.mark.parametrize("seed", range(scaled(4)))
 
 
 class SnapshotLab(Lab):
-    """A lab whose servers take snapshots. One on its way comes whole, but from the dead or over a cut link;
-    on an unreliable network one of ten breaks off.
+    """A lab whose servers take snapshots.
+
+    A transfer fails if the sender is dead or the link is cut. On an unreliable network, one in ten also
+    fails.
     """
 
     def __init__(self, size: int, *, seed: int, reliable: bool = True) -> None:
@@ -71,17 +74,17 @@ class SnapshotLab(Lab):
         return [log.last_index - log.boundary.index for log in logs]
 
     def assert_all_have(self, wanted: Iterable[bytes]) -> None:
-        """... the same, and in it what is wanted."""
+        """Assert that all live servers applied the same entries, including ``wanted``."""
         applied = {tuple(server.applied) for server in self.living}
         assert len(applied) == 1
         assert {entry.data for entry in applied.pop()} >= set(wanted)
 
 
 def go_on(lab: SnapshotLab, name: str, servers: int, least: int = EVERY // 2) -> list[bytes]:
-    """Some entries, perhaps enough for a snapshot; agreed upon one after the other."""
-    batches = [b"%s.%d" % (name.encode(), each) for each in range(least + lab.random.randrange(EVERY))]
-    for each in batches:
-        lab.one(each, servers)
+    """Commit a random number of entries sequentially, possibly enough for a snapshot."""
+    batches = [b"%s.%d" % (name.encode(), i) for i in range(least + lab.random.randrange(EVERY))]
+    for batch in batches:
+        lab.one(batch, servers)
     return batches
 
 
@@ -97,8 +100,8 @@ def go_on(lab: SnapshotLab, name: str, servers: int, least: int = EVERY // 2) ->
     ],
 )
 @seeds
-def test_everybody_takes_snapshots(away: str, reliable: bool, seed: int) -> None:
-    """A follower is away, or every third time the leader; logs stay short; who comes back has all."""
+def test_snapshots_keep_logs_short_and_returning_nodes_catch_up(away: str, reliable: bool, seed: int) -> None:
+    """The victim is a follower, or the leader in every third round."""
     lab = SnapshotLab(3, seed=seed, reliable=reliable)
     wanted = [b"first"]
     lab.one(b"first", 3)
@@ -124,8 +127,8 @@ def test_everybody_takes_snapshots(away: str, reliable: bool, seed: int) -> None
 
 
 @seeds
-def test_all_crash(seed: int) -> None:
-    """TestSnapshotAllCrash3D: nobody forgets anything, and no index is given again."""
+def test_crash_of_all_nodes_loses_no_entry_and_reuses_no_index(seed: int) -> None:
+    """TestSnapshotAllCrash3D."""
     lab = SnapshotLab(3, seed=seed)
     wanted = [b"first"]
     lab.one(b"first", 3)
@@ -141,12 +144,12 @@ def test_all_crash(seed: int) -> None:
 
 
 @seeds
-def test_what_is_written_after_a_restart_leaves_the_snapshot(seed: int) -> None:
+def test_snapshot_survives_repeated_restarts_and_later_writes(seed: int) -> None:
     """TestSnapshotInit3D: the second restart begins with the snapshot that was taken before the first."""
     lab = SnapshotLab(3, seed=seed)
     wanted = [b"%d" % number for number in range(EVERY)]
-    for each in wanted:
-        lab.one(each, 3)
+    for data in wanted:
+        lab.one(data, 3)
     boundaries = {server.disk.boundary for server in lab.living}
     for number in range(2):
         for name in lab.names:
@@ -162,16 +165,16 @@ def test_what_is_written_after_a_restart_leaves_the_snapshot(seed: int) -> None:
 
 
 @pytest.mark.parametrize("through", ["leader", "follower"])
-def test_a_write_waits_for_no_heartbeat(through: str) -> None:
-    """TestSpeed4C: as without snapshots, in virtual time, in which taking one costs nothing."""
+def test_sequential_writes_average_under_third_of_heartbeat_interval(through: str) -> None:
+    """TestSpeed4C, in virtual time, where taking a snapshot is instant."""
     lab = SnapshotLab(3, seed=0)
     leader = lab.leader()
     lab.run(100)
     name = leader if through == "leader" else lab.others(leader)[0]
-    began_ms = lab.now_ms
+    started_ms = lab.now_ms
     for number in range(200):
         data = b"%d" % number
         assert lab.propose(name, data)
         assert lab.run(1000, lambda data=data: name in lab.where.get(data, {}))  # type: ignore[misc]
-    assert (lab.now_ms - began_ms) / 200 < RaftTiming().heartbeat_ms / 3
+    assert (lab.now_ms - started_ms) / 200 < RaftTiming().heartbeat_ms / 3
     assert all(server.disk.boundary.index >= 190 for server in lab.living)

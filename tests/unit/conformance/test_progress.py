@@ -1,4 +1,4 @@
-"""A leader's view of its followers: what each answer moves, and what a late one must not move."""
+"""Tests for the leader's per-follower progress: probing, the in-flight window, and late replies."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ N2 = NodeId("n2")
 
 
 def leading(log: Sequence[int] = (), **limits: int) -> tuple[Single, Progress]:
-    """n1 leads three, its first messages are out; and its view of n2, which it still probes."""
+    """Return n1 as the new leader of three, and its progress for n2, which it is still probing."""
     single = Single(log=log, limits=RaftLimits(**limits))
     single.lead()
     return single, single.leader_role.progress[N2]
@@ -37,19 +37,19 @@ def sent_to_n2(sent: list[Message]) -> list[tuple[int, int]]:
 @pytest.mark.parametrize(
     ("answer", "mode", "match", "next_index", "probes"),
     [
-        # refused, but not about the probe that is out: late
+        # a late rejection, which isn't about the outstanding probe
         (AppendEntriesRejection(Index(2), Index(0), Term(0)), ReplicationMode.PROBE, 0, 4, []),
-        # refused: back to where the logs may agree, and another probe
+        # a rejection: probe again where the logs may match
         (AppendEntriesRejection(Index(3), Index(2), Term(1)), ReplicationMode.PROBE, 0, 3, [(2, 2)]),
         # all is there; nothing is left to send
         (AppendEntriesReply(Index(4)), ReplicationMode.REPLICATE, 4, 5, []),
         # what was probed matches, but the no-op isn't there yet: it is sent again
         (AppendEntriesReply(Index(3)), ReplicationMode.REPLICATE, 3, 5, [(3, 1)]),
-        # an answer about the log's begin confirms nothing and moves nothing
+        # a reply for index 0 confirms and changes nothing
         (AppendEntriesReply(Index(0)), ReplicationMode.PROBE, 0, 4, []),
     ],
 )
-def test_answers_to_a_probe(
+def test_only_reply_to_outstanding_probe_updates_progress(
     answer: Message, mode: ReplicationMode, match: int, next_index: int, probes: list[tuple[int, int]]
 ) -> None:
     """n1 probes n2 at index 3, with its no-op, entry 4."""
@@ -59,8 +59,7 @@ def test_answers_to_a_probe(
     assert sent_to_n2(messages(sent, AppendEntries, "n2")) == probes
 
 
-def test_an_empty_log_is_probed_from_its_begin() -> None:
-    """Match 0 is an answer like others where nothing is shared: the entries follow."""
+def test_follower_with_empty_log_is_replicated_to_from_index_zero() -> None:
     single, progress = leading(log=[1, 1])
     sent = single.receive("n2", AppendEntriesRejection(Index(2), Index(0), Term(0)))
     assert sent_to_n2(messages(sent, AppendEntries, "n2")) == [(0, 3)]
@@ -69,8 +68,8 @@ def test_an_empty_log_is_probed_from_its_begin() -> None:
 
 
 @pytest.mark.parametrize("prev", [1, 2, 3])
-def test_a_late_refusal_after_a_broken_link_goes_not_below_what_matches(prev: int) -> None:
-    """Asked before the link broke, answered after: n2 is known to hold entry 2, whatever it says of then."""
+def test_late_rejection_after_lost_connection_leaves_progress_unchanged(prev: int) -> None:
+    """The request predates the lost connection. n2 is known to have entry 2, whatever its reply says."""
     single, progress = leading(log=[1])
     single.acknowledge("n2", 2)
     single.node.propose([b"a", b"b"])
@@ -84,8 +83,8 @@ def test_a_late_refusal_after_a_broken_link_goes_not_below_what_matches(prev: in
         assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.PROBE, 2, 3)
 
 
-def test_a_late_refusal_in_a_pipeline_goes_not_below_what_matches() -> None:
-    """It was overtaken by what n2 acknowledged after it: its hint is older than what is known."""
+def test_late_rejection_while_pipelining_does_not_rewind_below_match_index() -> None:
+    """A later acknowledgement overtook the rejection, so its hint is stale."""
     single, progress = leading(log=[1])
     single.acknowledge("n2", 2)
     single.node.propose([b"a", b"b"])
@@ -107,14 +106,14 @@ def full_window() -> tuple[Single, Progress]:
     return single, progress
 
 
-def test_a_full_window_takes_nothing_more() -> None:
+def test_full_inflight_window_blocks_further_append_entries() -> None:
     single, progress = full_window()
     assert not progress.has_window_capacity(3, 1 << 20)
     assert messages(single.end_turn(), AppendEntries, "n2") == []
 
 
 @pytest.mark.parametrize(("ack", "left"), [(2, 2), (3, 1), (4, 0)])
-def test_an_answer_moves_the_window_as_far_as_it_covers(ack: int, left: int) -> None:
+def test_reply_frees_inflight_window_up_to_acknowledged_index(ack: int, left: int) -> None:
     single, progress = full_window()
     sent = single.acknowledge("n2", ack)
     assert sent_to_n2(messages(sent, AppendEntries, "n2")) == [(4, 5)], "all that waited, in one message"
@@ -123,15 +122,15 @@ def test_an_answer_moves_the_window_as_far_as_it_covers(ack: int, left: int) -> 
 
 
 @pytest.mark.parametrize("late", [AppendEntriesReply(Index(1)), AppendEntriesReply(Index(0))])
-def test_a_late_answer_does_not_move_the_window(late: Message) -> None:
+def test_late_reply_does_not_advance_inflight_window(late: Message) -> None:
     single, progress = full_window()
     for _ in range(2):
         assert messages(single.receive("n2", late), AppendEntries, "n2") == []
     assert [last for last, _ in progress.inflight] == [2, 3, 4]
 
 
-def test_heartbeats_find_out_what_became_of_a_full_window() -> None:
-    """One empty message a heartbeat, from the second on, while nothing moves; and it counts for nothing."""
+def test_stalled_full_window_is_probed_with_empty_append_per_heartbeat() -> None:
+    """Probing starts with the second heartbeat, and the probes don't count as in flight."""
     single, progress = full_window()
     probes = []
     for _ in range(4):
@@ -148,7 +147,7 @@ DIVERGENCES: list[tuple[list[int], list[int], list[int]]] = [
     # the follower's hint is enough: it skips its own later terms
     ([1, 2, 2, 4, 4, 4, 4], [1, 2, 2, 3, 3, 3, 3, 3, 3, 3, 3], [7, 3]),
     ([1, 2, 2, 3, 4, 4, 4, 5], [1, 2, 2, 3, 3, 3, 3, 3, 3, 3, 3], [8, 4]),
-    # the leader's own log is: the follower's term 1 is as far as theirs goes
+    # the leader's own log is enough: both logs match to the end of term 1
     ([1, 1, 1, 1, 5], [1, 1, 1, 1], [5, 4]),
     ([1, 1, 1, 1, 5, 5], [1, 1, 1, 1], [6, 4]),
     # the follower's log ends early, then agrees
@@ -157,7 +156,7 @@ DIVERGENCES: list[tuple[list[int], list[int], list[int]]] = [
     # both skip
     ([1, 1, 1, 4, 4, 5, 5], [1, 1, 1, 2, 2, 3, 3], [7, 3]),
     ([2, 2, 5, 5, 5], [1, 1, 1, 1, 1], [5, 0]),
-    # terms that interleave cost a refusal each, however many entries they have
+    # interleaved terms cost one rejection each, however many entries they have
     ([1, 3, 3, 3, 5, 5], [1, 3, 3, 4, 4, 4], [6, 4, 3]),
     ([1, 3, 5, 7], [1, 2, 4, 6], [4, 3, 2, 1]),
     ([1, 1, 3, 3, 3, 5], [1, 1, 2, 2, 2, 4], [6, 5, 2]),
@@ -165,8 +164,10 @@ DIVERGENCES: list[tuple[list[int], list[int], list[int]]] = [
 
 
 @pytest.mark.parametrize(("leader", "follower", "prevs"), DIVERGENCES)
-def test_refusals_skip_whole_terms(leader: list[int], follower: list[int], prevs: list[int]) -> None:
-    """End of 5.3: where the logs part is found by terms, not by entries; n3 is empty and votes."""
+def test_backtracking_after_rejection_skips_whole_terms(
+    leader: list[int], follower: list[int], prevs: list[int]
+) -> None:
+    """Raft paper, end of 5.3. n3 has an empty log, and provides the vote."""
     logs = {"n1": entries(*leader), "n2": entries(*follower), "n3": []}
     term = HardState(Term(max(leader + follower)), None)
     cluster = Cluster(logs, logs=logs, hard_states=dict.fromkeys(logs, term))

@@ -1,6 +1,4 @@
-"""Rules that others learned the hard way and that no other test of ours holds
-(docs/internals/conformance.md).
-"""
+"""Tests for further pitfalls known from other Raft implementations (docs/internals/conformance.md)."""
 
 from __future__ import annotations
 
@@ -19,22 +17,22 @@ SLOW_BYTES_PER_MS = 2_000
 SECONDS = 4
 
 
-def test_a_member_whose_disk_was_emptied_stops() -> None:
-    """S3: it comes back under its old id, and the leader still counts on what it acknowledged."""
+def test_member_with_wiped_disk_raises_invariant_violation_on_heartbeat() -> None:
+    """S3: the member returns under its old id, and the leader still relies on its acknowledgements."""
     single = Single(log=[])
     with pytest.raises(InvariantViolation, match="data directory was lost or replaced"):
         single.receive("n2", Heartbeat(Index(3), Index(2), 1), term=1)
 
 
-def test_a_new_node_under_the_id_of_a_removed_member_goes_on() -> None:
-    """The leader says goodbye to that member, and still knows what it had acknowledged."""
+def test_new_node_reusing_removed_members_id_ignores_heartbeat_commit_index() -> None:
+    """The leader still sends heartbeats to the removed member, with that member's match index."""
     me = NodeId("n1")
     node = ConsensusNode(me, NO_MEMBERS, uniform=lambda low, high: low, now_ms=0.0)
     node.step(Envelope(NodeId("n2"), me, Term(1), Heartbeat(Index(3), Index(2), 1)))
     assert node.commit_index == 0
 
 
-def test_a_member_that_kept_what_it_acknowledged_goes_on() -> None:
+def test_member_with_intact_log_commits_up_to_match_index_of_heartbeat() -> None:
     single = Single(log=[1, 1])
     single.receive("n2", Heartbeat(Index(3), Index(2), 1), term=1)
     assert single.node.commit_index == 2
@@ -59,20 +57,20 @@ class SlowLinks(Lab):
 
 
 @pytest.mark.deep
-def test_traffic_does_not_starve_heartbeats() -> None:
-    """E13: as much as the leader takes, over links that need seconds for what is in flight: it still leads.
+def test_leader_keeps_leadership_while_entries_saturate_slow_links() -> None:
+    """E13: the links need seconds to deliver the in-flight entries.
 
-    A follower hears of it at least with every AppendEntries, which is small enough to come in time.
+    Every AppendEntries also resets the follower's election timer, and is small enough to arrive in time.
     """
     lab = SlowLinks(3)
     leader = lab.leader()
     lab.run(100)
     (term,) = lab.terms
-    taken = 0
+    accepted = 0
     for _ in range(SECONDS * 100):
         while lab.propose(leader, b"x" * 32_768):
-            taken += 1
-            if taken % 64 == 0:
+            accepted += 1
+            if accepted % 64 == 0:
                 break
         lab.run(10)
         assert lab.leaders == [leader]

@@ -1,5 +1,4 @@
-"""A follower whose log begins after a snapshot: what it makes of requests round that beginning, and of the
-members that an installed snapshot names.
+"""Tests for a follower's handling of InstallSnapshot, and of AppendEntries around its snapshot boundary.
 
 Scenarios that etcd-io/raft's ``raft_test.go`` tries with ``restore``, and rules behind bugs of others (L9);
 docs/internals/conformance.md says which.
@@ -25,13 +24,13 @@ from raftkv.consensus.types import (
 from tests.support.consensus.harness import entries
 
 ME, N2, N3, N4 = (NodeId(f"n{number}") for number in range(1, 5))
-EVERYTHING = entries(1, 1, 1, 2, 2, 2)  # what the leader, n2, has; committed up to 4
+EVERYTHING = entries(1, 1, 1, 2, 2, 2)  # the log of the leader, n2; committed up to 4
 
 
 def follower(
     log: Log, *, term: int = 2, vote: NodeId | None = None, members: Membership | None = None
 ) -> ConsensusNode:
-    """n1, which has applied what its log doesn't have any more."""
+    """Return n1, which has applied the entries that were compacted from its log."""
     return ConsensusNode(
         ME,
         members or Membership.from_voters("n1", "n2", "n3"),
@@ -43,27 +42,27 @@ def follower(
 
 
 def hear(node: ConsensusNode, message: Message, term: int = 2) -> list[Message]:
-    """What leaves because n2 said that, once the disk has written what it led to."""
+    """Deliver a message from n2, persist the resulting write, and return the outgoing messages."""
     node.step(Envelope(N2, ME, Term(term), message))
     ready = node.take_ready()
     if ready.write is not None:
         node.on_persisted(ready.write_id)
-    return [each.message for each in (*ready.messages, *ready.messages_after_persist)]
+    return [envelope.message for envelope in (*ready.messages, *ready.messages_after_persist)]
 
 
 @pytest.mark.parametrize("count", range(7))
 @pytest.mark.parametrize("prev", range(5))
 @pytest.mark.parametrize("held", [4, 5])
-def test_entries_round_the_beginning(held: int, prev: int, count: int) -> None:
-    """Its log begins after entry 4 and ends with ``held``. Of what it is sent, from before or from there, it
-    appends what it lacks, and acknowledges what the request covers.
-    """
+def test_append_around_snapshot_boundary_adds_missing_entries_and_is_acknowledged(
+    held: int, prev: int, count: int
+) -> None:
+    """The follower's log starts after entry 4, and ends with ``held``."""
     node = follower(Log(EVERYTHING[4:held], SnapshotMeta(Index(4), Term(2), 0)))
     new = tuple(EVERYTHING[prev : prev + count])
     prev_term = EVERYTHING[prev - 1].term if prev else 0
-    answers = hear(node, AppendEntries(Index(prev), Term(prev_term), new, Index(4)))
+    replies = hear(node, AppendEntries(Index(prev), Term(prev_term), new, Index(4)))
     covered = prev + len(new)
-    assert answers == [AppendEntriesReply(Index(covered))]
+    assert replies == [AppendEntriesReply(Index(covered))]
     assert node.log.slice(Index(5), 1 << 20) == tuple(EVERYTHING[4 : max(held, covered)])
     assert node.commit_index == 4
 
@@ -92,10 +91,10 @@ AMONG_LEARNERS = Membership(voters=(N2, N3), learners=(Learner(ME, False, None),
         ),
     ],
 )
-def test_an_installed_snapshot_says_who_the_members_are(
+def test_installed_snapshot_sets_log_boundary_and_membership(
     before: Membership, after: Membership, stands: bool
 ) -> None:
-    """... and where the log begins; its sender is followed; only a voter stands once it is silent."""
+    """Afterwards, the node campaigns on a timeout only if the snapshot lists it as a voter."""
     node = follower(Log(EVERYTHING[:2], NO_SNAPSHOT), term=1, members=before)
     meta = SnapshotMeta(Index(11), Term(2), 30)
     assert hear(node, InstallSnapshot(meta, after), term=3) == [AppendEntriesReply(Index(11))]
@@ -104,25 +103,25 @@ def test_an_installed_snapshot_says_who_the_members_are(
     assert node.membership == after
     assert isinstance(node.role, Follower)
     node.tick(node.tick_due_at_ms)
-    asked = {(each.receiver, type(each.message)) for each in node.take_ready().messages}
+    sent = {(envelope.receiver, type(envelope.message)) for envelope in node.take_ready().messages}
     others = set(after.all_voters) - {ME}
-    assert asked == ({(name, PreVote) for name in others} if stands else set())
+    assert sent == ({(name, PreVote) for name in others} if stands else set())
 
 
 @pytest.mark.parametrize("index", [1, 2, 3, 4])
-def test_a_snapshot_of_what_is_committed_or_held_changes_no_log(index: int) -> None:
+def test_snapshot_of_entries_already_in_log_leaves_log_unchanged(index: int) -> None:
     """TestRestoreIgnoreSnapshot: 2 entries are committed, 4 held; only the commit index may move."""
     node = follower(Log(EVERYTHING[:4], NO_SNAPSHOT))
     hear(node, AppendEntries(Index(2), Term(1), (), Index(2)))
     meta = SnapshotMeta(Index(index), EVERYTHING[index - 1].term, 0)
-    answers = hear(node, InstallSnapshot(meta, voting("n1", "n2", "n3")))
-    assert answers == [AppendEntriesReply(Index(index))]
+    replies = hear(node, InstallSnapshot(meta, voting("n1", "n2", "n3")))
+    assert replies == [AppendEntriesReply(Index(index))]
     assert node.log.slice(Index(1), 1 << 20) == tuple(EVERYTHING[:4])
     assert node.commit_index == max(2, index)
 
 
-def test_a_snapshot_lowers_no_term_and_takes_back_no_vote() -> None:
-    """L11: it is of an earlier term than the node's."""
+def test_snapshot_from_earlier_term_keeps_current_term_and_vote() -> None:
+    """Rule L11."""
     node = follower(Log(EVERYTHING[:2], NO_SNAPSHOT), term=5, vote=N2)
     meta = SnapshotMeta(Index(11), Term(2), 30)
     assert hear(node, InstallSnapshot(meta, voting("n1", "n2", "n3")), term=5) == [

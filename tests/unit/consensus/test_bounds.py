@@ -1,4 +1,4 @@
-"""What a leader takes is bounded by its own disk, too: its followers may commit without it."""
+"""Tests for the limit on a leader's unpersisted entries, which its followers may commit without it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from raftkv.consensus.types import RaftLimits
 from tests.support.consensus.harness import Cluster
 
 
-def test_a_leader_whose_disk_hangs_takes_no_more_than_the_bound() -> None:
+def test_leader_with_stalled_disk_rejects_proposals_beyond_max_pending_bytes() -> None:
     cluster = Cluster(["n1", "n2", "n3"], limits=RaftLimits(max_pending_bytes=100))
     cluster.elect("n1")
     cluster.servers["n1"].disk.slow = True

@@ -1,4 +1,4 @@
-"""Without any one rule of membership changes (``tools/mutants/members.py``), a golden script fails."""
+"""Tests that the golden scripts detect each membership mutant in ``tools/mutants/members.py``."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ def differs(path: Path) -> bool:
     try:
         return rendered(script) != script
     except Exception:
-        return True  # it can't even be played
+        return True  # the script doesn't even run
 
 
 @cache
 def sound_scripts() -> list[Path]:
-    """Those that play as they are written while nothing is broken."""
+    """Return the scripts that pass without a mutant."""
     return [path for path in SCRIPTS if not differs(path)]
 
 
 @pytest.mark.parametrize("rule", ALL)
-def test_a_script_misses_it(rule: str) -> None:
+def test_golden_script_fails_when_membership_rule_is_removed(rule: str) -> None:
     scripts = sound_scripts()
     assert scripts == SCRIPTS
     with without(rule):

@@ -1,4 +1,4 @@
-"""Cluster time: it runs while a leader serves, over all leaders, and never faster than real time."""
+"""Tests for cluster time, which advances while any leader is available, and never faster than real time."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NAMES = ("n1", "n2", "n3")
 
 
 def time_ms(cluster: Cluster) -> int:
-    """What the latest leader says."""
+    """Return the latest leader's cluster time."""
     now_ms = cluster.node(cluster.leaders[-1]).cluster_time_ms
     assert now_ms is not None
     return now_ms
@@ -34,7 +34,7 @@ def running(names: tuple[str, ...] = NAMES) -> Cluster:
     return cluster
 
 
-def test_a_leader_counts_only_what_lies_between_signs_that_it_serves() -> None:
+def test_leader_clock_advance_is_capped_until_availability_is_recorded() -> None:
     clock = LeaderClusterClock(1000, max_unconfirmed_advance_ms=300)
     assert clock.cluster_time_at(5000) == 1000  # it hasn't served yet
     clock.record_availability(5000)
@@ -52,20 +52,20 @@ def test_fractions_of_milliseconds_are_not_lost() -> None:
     assert clock.cluster_time_at(1000) == pytest.approx(1000, abs=1)
 
 
-def test_time_goes_on_in_an_idle_cluster_whose_leader_changes() -> None:
+def test_cluster_time_keeps_advancing_across_leader_changes_in_idle_cluster() -> None:
     cluster = running()
-    begun_ms = cluster.now_ms
+    started_ms = cluster.now_ms
     at_ms = time_ms(cluster)
     for _ in range(20):
         cluster.run(2000)
         (leader,) = cluster.leaders
-        assert not cluster.transfer(leader, None)  # it says why not
+        assert not cluster.transfer(leader, None)  # returns the reason for a rejection
         assert cluster.run(100, until=lambda former=leader: cluster.leaders not in ([], [former]))
-    passed_ms = cluster.now_ms - begun_ms
+    passed_ms = cluster.now_ms - started_ms
     assert passed_ms - 20 * 2 * BEAT_MS <= time_ms(cluster) - at_ms <= passed_ms
 
 
-def test_a_leader_that_has_just_started_goes_on_by_what_its_voters_heard() -> None:
+def test_restarted_node_elected_leader_resumes_cluster_time_from_its_voters() -> None:
     cluster = running()
     cluster.run(5000)
     at_ms = time_ms(cluster)
@@ -78,7 +78,7 @@ def test_a_leader_that_has_just_started_goes_on_by_what_its_voters_heard() -> No
     assert at_ms - BEAT_MS <= time_ms(cluster) <= at_ms
 
 
-def test_after_an_outage_of_all_nodes_time_goes_on_from_the_last_entry() -> None:
+def test_cluster_time_resumes_from_last_entry_after_full_outage() -> None:
     cluster = running()
     cluster.run(1000)
     cluster.propose("n1", b"a")
@@ -96,8 +96,8 @@ def test_after_an_outage_of_all_nodes_time_goes_on_from_the_last_entry() -> None
 
 
 @pytest.mark.parametrize("names", [("n1",), NAMES])
-def test_time_in_which_nothing_is_committed_counts_for_one_election_timeout(names: tuple[str, ...]) -> None:
-    """While the disks are stalled no owner can renew its lease; nor does it live for ever."""
+def test_commit_stall_advances_cluster_time_by_only_one_election_timeout(names: tuple[str, ...]) -> None:
+    """No owner can renew its lease while the disks are stalled, but leases must still expire eventually."""
     cluster = running(names)
     cluster.run(1000)
     at_ms = time_ms(cluster)
@@ -117,7 +117,7 @@ def test_time_in_which_nothing_is_committed_counts_for_one_election_timeout(name
     assert time_ms(cluster) == pytest.approx(at_ms + 5000, abs=5)
 
 
-def test_a_node_that_stood_still_counts_for_one_election_timeout() -> None:
+def test_suspended_leader_advances_cluster_time_by_only_one_election_timeout() -> None:
     cluster = running(("n1",))
     cluster.run(1000)
     cluster.tick("n1")
@@ -127,9 +127,10 @@ def test_a_node_that_stood_still_counts_for_one_election_timeout() -> None:
     assert time_ms(cluster) == pytest.approx(at_ms + TIMEOUT_MS, abs=BEAT_MS)
 
 
-def test_the_time_of_a_leader_without_a_majority_gives_way_to_its_successors() -> None:
-    """A follower hears a deposed leader, whose time has run on for an election timeout. If the next leader
-    went on from there, a lease that the second one granted would end too early.
+def test_vote_reports_cluster_time_of_newest_term_not_of_deposed_leader() -> None:
+    """A deposed leader's clock runs on for an election timeout.
+
+    If the third leader resumed from that time, a lease granted by the second leader would expire too early.
     """
     voter = Single(size=5)
     voter.receive("n2", Heartbeat(Index(0), Index(0), 1, time_ms=9300), term=1)
@@ -156,8 +157,8 @@ class History:
     def _observe(self, server: Server, ready: Ready) -> None:
         node = server.node
         if node is not None and isinstance(node.role, Leader) and ready.write is not None:
-            for each in ready.write.entries:
-                self.appended_ms.setdefault((each.index, each.term), self.cluster.now_ms)
+            for entry in ready.write.entries:
+                self.appended_ms.setdefault((entry.index, entry.term), self.cluster.now_ms)
 
     def play(self, steps: int) -> None:
         for _ in range(steps):
@@ -200,17 +201,17 @@ class History:
 
     def committed(self) -> Iterator[tuple[float, int]]:
         """When each committed entry was appended, and its cluster time."""
-        for each in max((server.applied for server in self.cluster.servers.values()), key=len):
-            yield self.appended_ms[each.index, each.term], each.time_ms
+        for entry in max((server.applied for server in self.cluster.servers.values()), key=len):
+            yield self.appended_ms[entry.index, entry.term], entry.time_ms
 
 
 @pytest.mark.parametrize(
     ("seed", "size"), spread_rows([(0, 1), (1, 1), (2, 3), (24, 3), (26, 3), (13, 5)], 3)
 )
-def test_between_any_two_entries_no_more_cluster_time_passes_than_real_time(seed: int, size: int) -> None:
-    """So no lease ends before its TTL has passed since the entry that renewed it.
+def test_cluster_time_is_monotonic_and_never_outruns_real_time_under_faults(seed: int, size: int) -> None:
+    """This ensures that no lease expires before its TTL has passed since its renewal.
 
-    The last three seeds fail where heard times are compared without their terms.
+    The last three seeds fail if received times are compared without their terms.
     """
     history = History(seed, size)
     history.play(150)

@@ -1,4 +1,4 @@
-"""Fast elections on disks of any speed: a new leader soon, and without a storm of terms."""
+"""Tests for elections with slow disks: a leader is elected quickly, and in few terms."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ def run_with_disks(cluster: Cluster, fsync_ms: float, deadline_ms: float, commit
 @pytest.mark.parametrize("seed", range(scaled(5)))
 @pytest.mark.parametrize("fsync_ms", [450.0, 700.0, 1000.0])
 @pytest.mark.parametrize("size", [1, 3])
-def test_a_disk_slower_than_the_election_timeout_still_elects(size: int, fsync_ms: float, seed: int) -> None:
+def test_leader_is_elected_when_fsync_is_slower_than_election_timeout(
+    size: int, fsync_ms: float, seed: int
+) -> None:
     cluster = Cluster([f"n{i}" for i in range(1, size + 1)], seed=seed)
     for server in cluster.living:
         server.disk.slow = True
@@ -41,7 +43,9 @@ def test_a_disk_slower_than_the_election_timeout_still_elects(size: int, fsync_m
 @pytest.mark.parametrize("seed", range(scaled(10)))
 @pytest.mark.parametrize("fsync_ms", [0.5, 5.0, 20.0, 40.0])
 @pytest.mark.parametrize("size", [3, 5])
-def test_a_slow_disk_makes_no_storm_of_terms(size: int, fsync_ms: float, seed: int) -> None:
+def test_failover_with_slow_disks_finishes_quickly_and_within_few_terms(
+    size: int, fsync_ms: float, seed: int
+) -> None:
     """Two fsyncs make a leader and one more commits its no-op; a lost round costs about as much again."""
     cluster = Cluster([f"n{i}" for i in range(1, size + 1)], seed=seed)
     cluster.elect("n1")

@@ -1,4 +1,4 @@
-"""When a follower's read request confirms the leader without a heartbeat round (decision 139)."""
+"""Tests for when a follower's read request confirms the leader without a heartbeat round (decision 139)."""
 
 from __future__ import annotations
 
@@ -47,7 +47,9 @@ def leader_with_learner(size: int) -> Single:
 
 
 @pytest.mark.parametrize(("size", "expected"), [(2, True), (3, True), (4, False), (5, False)])
-def test_round_is_skipped_only_if_leader_and_follower_form_quorum(size: int, expected: bool) -> None:
+def test_heartbeat_round_is_skipped_only_if_leader_and_follower_form_quorum(
+    size: int, expected: bool
+) -> None:
     assert is_granted_immediately(established_leader(size), N2) is expected
 
 
@@ -78,7 +80,7 @@ def test_granted_read_does_not_wait_for_commit_index_on_bulk_connection() -> Non
     assert not messages(leader.receive(N2, ReadIndex(9)), Heartbeat)
 
 
-def test_request_waits_for_first_commit_of_term() -> None:
+def test_read_is_not_granted_before_first_commit_of_term() -> None:
     leader = Single(log=[1, 1])
     leader.lead()
     leader.receive(N2, HeartbeatReply(leader.leader_role.round))
@@ -86,18 +88,18 @@ def test_request_waits_for_first_commit_of_term() -> None:
 
 
 @pytest.mark.parametrize("offset", [-1, 1])
-def test_request_from_other_term_is_not_granted(offset: int) -> None:
+def test_read_request_from_other_term_is_not_granted(offset: int) -> None:
     leader = established_leader()
     assert not is_granted_immediately(leader, N2, leader.node.current_term + offset)
 
 
-def test_learner_request_needs_round() -> None:
+def test_learner_read_is_not_granted_immediately() -> None:
     leader = leader_with_learner(3)
     assert not is_granted_immediately(leader, N4)
     assert is_granted_immediately(leader, N2)
 
 
-def test_joint_membership_needs_majority_of_old_voters() -> None:
+def test_immediate_grant_in_joint_membership_needs_majority_of_old_voters() -> None:
     leader = leader_with_learner(2)
     leader.node.change_members(2, PromoteLearner(N4), force=True)
     assert leader.node.membership.is_joint
@@ -106,14 +108,16 @@ def test_joint_membership_needs_majority_of_old_voters() -> None:
 
 
 @pytest.mark.parametrize(("removed", "expected"), [(N1, False), (N2, False), (N3, True)])
-def test_joint_membership_needs_majority_of_new_voters(removed: NodeId, expected: bool) -> None:
+def test_immediate_grant_in_joint_membership_needs_majority_of_new_voters(
+    removed: NodeId, expected: bool
+) -> None:
     leader = established_leader()
     leader.node.change_members(1, RemoveMember(removed), force=False)
     assert leader.node.membership.is_joint
     assert is_granted_immediately(leader, N2) is expected
 
 
-def test_request_does_not_confirm_other_reads() -> None:
+def test_follower_read_does_not_confirm_other_pending_reads() -> None:
     leader = leader_with_learner(3)
     leader.node.request_read_index(1)
     leader.receive(N4, ReadIndex(2))
@@ -122,7 +126,7 @@ def test_request_does_not_confirm_other_reads() -> None:
     assert not leader.ready.read_grants
 
 
-def test_request_does_not_extend_lease_or_freshness() -> None:
+def test_follower_read_does_not_extend_leader_lease_or_freshness() -> None:
     leader = established_leader(timing=RaftTiming(lease_ms=100))
     node = leader.node
     before = (node.leader_lease_expires_at_ms, node.leadership_confirmed_at_ms, node.up_to_date_at_ms)
@@ -131,7 +135,7 @@ def test_request_does_not_extend_lease_or_freshness() -> None:
     assert (node.leader_lease_expires_at_ms, node.leadership_confirmed_at_ms, node.up_to_date_at_ms) == before
 
 
-def test_reconnected_follower_must_answer_new_round_first() -> None:
+def test_reconnected_follower_gets_immediate_grant_only_after_new_heartbeat_round() -> None:
     leader = established_leader()
     leader.wait(leader.node.timing.heartbeat_ms)
     leader.node.on_peer_lost(N2)
@@ -168,7 +172,7 @@ def test_delayed_request_to_deposed_leader_grants_no_later_read(paxos: tuple[str
 
 
 @pytest.mark.parametrize("paxos", [(), (N1, N2, N3)], ids=["raft", "paxos"])
-def test_emptied_node_with_voter_id_does_not_confirm_deposed_leader(
+def test_wiped_node_with_voter_id_does_not_confirm_deposed_leader(
     paxos: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = Cluster([N1, N2, N3], paxos=paxos)

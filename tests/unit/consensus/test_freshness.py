@@ -1,23 +1,21 @@
-"""``ConsensusNode.up_to_date_at_ms``: since when a stale read may be out of date. It may be too old, never
-too young.
-"""
+"""Tests for the staleness bound ``ConsensusNode.up_to_date_at_ms``, which must never be too recent."""
 
 from __future__ import annotations
 
 from tests.support.consensus.harness import Cluster
 
 
-def test_a_leader_is_as_fresh_as_the_begin_of_its_last_confirmed_round() -> None:
+def test_leader_is_up_to_date_as_of_start_of_last_confirmed_heartbeat_round() -> None:
     cluster = Cluster(["n1", "n2", "n3"])
     cluster.elect("n1")
     cluster.advance(cluster.timing.heartbeat_ms)
-    began_ms = cluster.now_ms
-    cluster.now_ms += 200  # the answers take their time
+    started_ms = cluster.now_ms
+    cluster.now_ms += 200  # the replies are delayed
     cluster.settle()
-    assert cluster.node("n1").up_to_date_at_ms == began_ms
+    assert cluster.node("n1").up_to_date_at_ms == started_ms
 
 
-def test_a_follower_that_lacks_committed_entries_is_not_fresh() -> None:
+def test_heartbeat_does_not_refresh_follower_that_lacks_committed_entries() -> None:
     cluster = Cluster(["n1", "n2", "n3"])
     cluster.elect("n1")
     up_to_date_ms = cluster.node("n3").up_to_date_at_ms
@@ -25,25 +23,25 @@ def test_a_follower_that_lacks_committed_entries_is_not_fresh() -> None:
     cluster.propose("n1", b"a")
     cluster.settle()
     cluster.heal()
-    cluster.servers["n3"].disk.slow = True  # it hears of the entry, and can't confirm that it has it
+    cluster.servers["n3"].disk.slow = True  # so that it can't acknowledge the entry
     cluster.links.clear()
     cluster.advance(cluster.timing.heartbeat_ms)
     cluster.deliver(("n1", "n3"))
     assert cluster.node("n3").up_to_date_at_ms == up_to_date_ms, "a heartbeat alone doesn't make it fresh"
 
 
-def test_a_node_that_has_heard_of_no_leader_knows_nothing() -> None:
+def test_up_to_date_time_is_minus_infinity_before_contact_with_leader() -> None:
     assert Cluster(["n1", "n2", "n3"]).node("n1").up_to_date_at_ms == float("-inf")
 
 
-def test_a_lone_node_is_always_fresh() -> None:
+def test_single_node_leader_is_up_to_date_as_of_current_time() -> None:
     cluster = Cluster(["n1"])
     cluster.elect("n1")
     cluster.advance(cluster.timing.heartbeat_ms)
     assert cluster.node("n1").up_to_date_at_ms == cluster.now_ms
 
 
-def test_a_new_leader_is_fresh_with_its_no_op_though_its_first_round_was_answered_before() -> None:
+def test_new_leader_is_up_to_date_as_soon_as_its_no_op_commits() -> None:
     cluster = Cluster(["n1", "n2", "n3"])
     cluster.campaign("n1")
     cluster.settle()
@@ -51,8 +49,8 @@ def test_a_new_leader_is_fresh_with_its_no_op_though_its_first_round_was_answere
     assert cluster.node("n1").up_to_date_at_ms == cluster.now_ms, "no second round is needed"
 
 
-def test_a_follower_is_not_fresh_before_its_leader_knows_what_is_committed() -> None:
-    """After a restart of all nodes, a new leader believes at first that nothing is."""
+def test_follower_is_not_up_to_date_until_new_leader_commits_in_its_term() -> None:
+    """After all nodes restart, the new leader's commit index is initially 0."""
     cluster = Cluster(["n1", "n2", "n3"])
     cluster.elect("n1")
     cluster.propose("n1", b"a")

@@ -1,4 +1,7 @@
-"""A candidate whose vote took long gives its voters as much time. That must not keep others from standing."""
+"""Tests for elections after a candidate's disk hangs.
+
+A candidate that was slow to persist its vote allows its voters as much time. That must not block elections.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +14,8 @@ HANG_MS = 60_000
 
 
 @pytest.mark.parametrize("behind", ["", "n2", "n3"], ids=["equal logs", "n2 is behind", "n3 is behind"])
-def test_after_a_split_vote_the_wait_for_a_dead_voter_is_short(behind: str) -> None:
-    """It waited twice as long as its disk had hung."""
+def test_leader_is_elected_soon_after_split_vote_with_hung_disk_and_dead_voter(behind: str) -> None:
+    """Regression: the candidate waited twice as long as its disk had hung."""
     cluster = Cluster(["n1", "n2", "n3"])
     cluster.elect("n1")
     if behind:
@@ -31,8 +34,8 @@ def test_after_a_split_vote_the_wait_for_a_dead_voter_is_short(behind: str) -> N
     assert cluster.run(HANG_MS / 10, until=lambda: bool(cluster.leaders))
 
 
-def test_a_candidate_whose_disk_hung_asks_for_votes_again() -> None:
-    """Its requests were lost, and it blocked all elections for twice as long as its disk had hung."""
+def test_leader_is_elected_soon_after_hung_candidates_vote_requests_are_lost() -> None:
+    """Regression: the candidate blocked all elections for twice as long as its disk had hung."""
     cluster = Cluster(["n1", "n2", "n3"])
     cluster.elect("n1")
     cluster.crash("n1")

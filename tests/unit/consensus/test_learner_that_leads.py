@@ -1,4 +1,4 @@
-"""Whom a later membership made a learner may stand, and lead, until that membership is committed (4.2.2)."""
+"""Tests for a voter demoted to learner, which may lead until the demotion is committed (thesis 4.2.2)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ME = NodeId("n3")
 LEARNING = Membership((NodeId("n1"), NodeId("n2")), learners=(Learner(ME, True, None),))
 
 
-def test_it_does_not_count_its_own_rounds_as_a_learner() -> None:
+def test_node_with_uncommitted_demotion_to_learner_becomes_leader_without_error() -> None:
     entry = Entry(Index(1), Term(1), EntryKind.CONFIG, 0, encode_membership(LEARNING))
     node = ConsensusNode(
         ME,
@@ -32,7 +32,7 @@ def test_it_does_not_count_its_own_rounds_as_a_learner() -> None:
         log=Log([entry]),
     )
 
-    def hear(term: int, message: Message) -> None:
+    def deliver(term: int, message: Message) -> None:
         for peer in LEARNING.voters:
             node.step(Envelope(peer, ME, Term(term), message))
         ready = node.take_ready()
@@ -41,8 +41,9 @@ def test_it_does_not_count_its_own_rounds_as_a_learner() -> None:
 
     node.tick(1_000.0)
     node.take_ready()
-    hear(1, PreVoteReply(Term(2), granted=True))
-    hear(2, RequestVoteReply(granted=True))
+    deliver(1, PreVoteReply(Term(2), granted=True))
+    deliver(2, RequestVoteReply(granted=True))
     assert isinstance(node.role, Leader)
     assert node.membership == LEARNING
+    # The leader must not track its own catch-up rounds, as it does for other learners.
     node.take_ready()

@@ -1,4 +1,4 @@
-"""Ancestors and replaced clusters in a membership."""
+"""Tests for a membership's lineage: the ids of ancestor clusters and replaced clusters."""
 
 from __future__ import annotations
 

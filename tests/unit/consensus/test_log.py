@@ -1,4 +1,4 @@
-"""The log against a naive model, and quorums against brute force."""
+"""Tests for the Raft log against a naive model, and for quorums against brute force."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def all_of(log: Log) -> list[Entry]:
 
 
 @given(logs(), logs_of_terms, st.integers(0, 12), st.integers(0, 12))
-def test_splice_is_cut_at_the_first_conflict_then_append(
+def test_splice_truncates_at_first_conflict_then_appends(
     mine: list[Entry], their_terms: list[int], prev: int, count: int
 ) -> None:
     theirs = [entry(i, term) for i, term in enumerate(their_terms, 1)]
@@ -54,27 +54,29 @@ def test_splice_is_cut_at_the_first_conflict_then_append(
 
 
 @given(logs(), st.integers(0, 14), st.integers(0, 8))
-def test_last_at_or_below_is_the_highest_that_could_match(mine: list[Entry], index: int, term: int) -> None:
+def test_find_last_possible_match_returns_highest_entry_within_index_and_term(
+    mine: list[Entry], index: int, term: int
+) -> None:
     below = [each.index for each in mine if each.index <= index and each.term <= term]
     assert Log(mine).find_last_possible_match(Index(index), Term(term)) == max(below, default=0)
 
 
 @given(logs(), st.integers(1, 14), st.integers(0, 9), st.none() | st.integers(0, 14))
-def test_slice_is_bounded_and_never_stuck(
+def test_slice_respects_max_bytes_but_always_includes_first_entry(
     mine: list[Entry], start: int, max_bytes: int, stop: int | None
 ) -> None:
-    taken = Log(mine).slice(Index(start), max_bytes, None if stop is None else Index(stop))
+    sliced = Log(mine).slice(Index(start), max_bytes, None if stop is None else Index(stop))
     wanted = [each for each in mine if start <= each.index <= (len(mine) if stop is None else stop)]
-    assert list(taken) == wanted[: len(taken)]
-    assert bool(taken) == bool(wanted), "the first is returned even if it is too large"
-    if len(taken) > 1:
-        assert sum(len(each.data) for each in taken) <= max_bytes
-    if len(taken) < len(wanted):
-        assert sum(len(each.data) for each in wanted[: len(taken) + 1]) > max_bytes
+    assert list(sliced) == wanted[: len(sliced)]
+    assert bool(sliced) == bool(wanted), "the first is returned even if it is too large"
+    if len(sliced) > 1:
+        assert sum(len(each.data) for each in sliced) <= max_bytes
+    if len(sliced) < len(wanted):
+        assert sum(len(each.data) for each in wanted[: len(sliced) + 1]) > max_bytes
 
 
 @given(logs())
-def test_terms_and_matches(mine: list[Entry]) -> None:
+def test_term_at_and_matches_agree_with_entry_terms(mine: list[Entry]) -> None:
     log = Log(mine)
     for index in range(len(mine) + 2):
         term = 0 if index == 0 else mine[index - 1].term if index <= len(mine) else None
@@ -85,15 +87,17 @@ def test_terms_and_matches(mine: list[Entry]) -> None:
 
 
 @given(logs_of_terms, logs_of_terms)
-def test_up_to_date_is_a_total_order(one: list[int], other: list[int]) -> None:
+def test_up_to_date_check_compares_last_term_then_last_index(one: list[int], other: list[int]) -> None:
     mine = Log(entry(i, term) for i, term in enumerate(one, 1))
     theirs = Log(entry(i, term) for i, term in enumerate(other, 1))
-    key = [(each.last_term, each.last_index) for each in (mine, theirs)]
+    key = [(log.last_term, log.last_index) for log in (mine, theirs)]
     assert mine.is_candidate_up_to_date(theirs.last_index, theirs.last_term) == (key[1] >= key[0])
 
 
 @given(logs_of_terms, logs_of_terms, st.integers(0, 12))
-def test_hints_never_skip_the_last_shared_entry(leader: list[int], follower: list[int], prev: int) -> None:
+def test_rejection_hint_never_skips_last_shared_entry(
+    leader: list[int], follower: list[int], prev: int
+) -> None:
     """Section 5.3: the hint moves the leader back, but not below where the logs agree."""
     shared = 0
     while shared < min(len(leader), len(follower)) and leader[shared] == follower[shared]:
@@ -113,7 +117,7 @@ def test_hints_never_skip_the_last_shared_entry(leader: list[int], follower: lis
     assert shared <= ours.find_last_possible_match(hint, hint_term) < index
 
 
-def test_what_a_log_refuses() -> None:
+def test_log_rejects_out_of_order_append_committed_overwrite_and_compacted_read() -> None:
     log = Log([entry(1, 1), entry(2, 3)])
     for bad in (entry(4, 3), entry(2, 3), entry(3, 2)):
         with pytest.raises(InvariantViolation):
@@ -124,8 +128,7 @@ def test_what_a_log_refuses() -> None:
         Log([entry(6, 2)], SnapshotMeta(Index(5), Term(2), 50)).slice(Index(5), 1)
 
 
-def test_a_log_after_a_boundary() -> None:
-    """The seam for snapshots: the boundary matches, what lies below is not known."""
+def test_log_matches_at_snapshot_boundary_and_has_no_terms_below() -> None:
     log = Log([entry(6, 2)], SnapshotMeta(Index(5), Term(2), 50))
     assert (log.last_index, log.last_term) == (6, 2)
     assert log.matches(Index(5), Term(2))
@@ -145,14 +148,14 @@ def test_two_majorities_share_a_voter(voters: int) -> None:
 
 
 @given(st.lists(st.integers(0, 20), min_size=1, max_size=7))
-def test_majority_value_is_what_a_majority_has_reached(values: list[int]) -> None:
+def test_majority_value_is_highest_value_reached_by_majority(values: list[int]) -> None:
     reached = [v for v in values if sum(each >= v for each in values) > len(values) / 2]
     assert majority_value(values) == max(reached)
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5])
-def test_votes_counted_against_brute_force(size: int) -> None:
-    """Lost: even if all who are silent say yes, it isn't enough. Strangers don't count."""
+def test_tally_votes_matches_brute_force_and_ignores_non_members(size: int) -> None:
+    """An election is lost when even all outstanding votes wouldn't make a majority."""
     voters = Membership.from_voters(*(f"n{i}" for i in range(size))).voters
     for answers in product([None, True, False], repeat=size):
         votes = {voter: answer for voter, answer in zip(voters, answers, strict=True) if answer is not None}
@@ -167,14 +170,14 @@ def test_votes_counted_against_brute_force(size: int) -> None:
         assert tally_votes(voters, votes) is expected
 
 
-def test_membership_is_sorted_and_unique() -> None:
+def test_membership_voters_must_be_sorted_and_unique() -> None:
     assert Membership.from_voters("b", "a", "b").voters == ("a", "b")
     for bad in ((NodeId("b"), NodeId("a")), (NodeId("a"), NodeId("a"))):
         with pytest.raises(ValueError, match="sorted and without duplicates"):
             Membership(bad)
 
 
-def test_a_compacted_log_keeps_what_follows() -> None:
+def test_compaction_moves_boundary_and_keeps_later_entries() -> None:
     log = Log([Entry(Index(i), Term(t), EntryKind.BATCH, 10 * i, b"") for i, t in enumerate((1, 1, 2, 2), 1)])
     log.compact(Index(3))
     assert log.boundary == SnapshotMeta(Index(3), Term(2), 30)
@@ -186,7 +189,7 @@ def test_a_compacted_log_keeps_what_follows() -> None:
     log.append(entry(5, 2))
 
 
-def test_a_reset_log_begins_after_the_snapshot() -> None:
+def test_reset_log_continues_after_snapshot_index() -> None:
     log = Log([entry(1, 1), entry(2, 1)])
     log.reset(SnapshotMeta(Index(7), Term(3), 70))
     assert (log.last_index, log.last_term, log.last_time_ms) == (7, 3, 70)

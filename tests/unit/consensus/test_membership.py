@@ -1,4 +1,4 @@
-"""Memberships as values: their bytes, where logs change them, what changes make of them, majorities."""
+"""Tests for ``Membership``: encoding, history in the log, membership changes and joint quorums."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ THREE = Membership.from_voters("n1", "n2", "n3", addresses={"n1": "a:1", "n2": "
 # -- bytes -------------------------------------------------------------------------------------------------
 
 
-def test_the_bytes_are_what_they_are() -> None:
+def test_membership_encodes_to_golden_bytes() -> None:
     membership = Membership(
         (N1, N4), (N1, N2), (Learner(N3, True, N2), Learner(N5)), ((N1, "h:1"), (N4, "i:2"))
     )
@@ -68,7 +68,7 @@ address n4 i:2"""
 
 
 @given(memberships())
-def test_every_membership_survives(membership: Membership) -> None:
+def test_decoding_encoded_membership_returns_equal_membership(membership: Membership) -> None:
     assert decode_membership(encode_membership(membership)) == membership
 
 
@@ -76,7 +76,7 @@ def test_every_membership_survives(membership: Membership) -> None:
     st.binary(max_size=60)
     | st.text("membership 1\nvoters n1 n2outgoing- learner promote", max_size=60).map(str.encode)
 )
-def test_the_decoder_is_total(data: bytes) -> None:
+def test_arbitrary_bytes_raise_value_error_or_reencode_identically(data: bytes) -> None:
     try:
         membership = decode_membership(data)
     except ValueError:
@@ -112,7 +112,7 @@ def test_the_decoder_is_total(data: bytes) -> None:
         b"membership 1\nvoters " + b" ".join(b"n%03d" % i for i in range(MAX_MEMBERS + 1)),
     ],
 )
-def test_what_is_no_membership(data: bytes) -> None:
+def test_decoding_malformed_membership_raises_value_error(data: bytes) -> None:
     with pytest.raises(ValueError, match=r"."):
         decode_membership(data)
 
@@ -126,29 +126,29 @@ def config(index: int, *voters: str) -> Entry:
     )
 
 
-def test_which_is_in_force_where() -> None:
+def test_history_returns_membership_at_index_across_truncation_and_compaction() -> None:
     batch = Entry(Index(6), Term(1), EntryKind.BATCH, 0, encode_membership(NO_MEMBERS))
-    known = MembershipHistory(THREE, Index(3), [config(5, "n1", "n2"), batch, config(7, "n1")])
-    assert [known.membership_at(Index(i)).voters for i in (3, 4, 5, 6, 7, 8)] == [
+    history = MembershipHistory(THREE, Index(3), [config(5, "n1", "n2"), batch, config(7, "n1")])
+    assert [history.membership_at(Index(i)).voters for i in (3, 4, 5, 6, 7, 8)] == [
         THREE.voters, THREE.voters, (N1, N2), (N1, N2), (N1,), (N1,),
     ]  # fmt: skip
-    assert (known.current_start_index, known.current.voters) == (7, (N1,))
-    assert [each.voters for each in known.memberships_from(Index(6))] == [(N1, N2), (N1,)]
-    known.truncate(Index(7))
-    assert (known.current_start_index, known.current.voters) == (5, (N1, N2))
-    known.add_entries([config(7, "n2")])
-    known.compact(Index(4))
-    assert known.membership_at(Index(4)) == THREE
-    known.compact(Index(5))
-    assert known.membership_at(Index(6)).voters == (N1, N2)
+    assert (history.current_start_index, history.current.voters) == (7, (N1,))
+    assert [each.voters for each in history.memberships_from(Index(6))] == [(N1, N2), (N1,)]
+    history.truncate(Index(7))
+    assert (history.current_start_index, history.current.voters) == (5, (N1, N2))
+    history.add_entries([config(7, "n2")])
+    history.compact(Index(4))
+    assert history.membership_at(Index(4)) == THREE
+    history.compact(Index(5))
+    assert history.membership_at(Index(6)).voters == (N1, N2)
     with pytest.raises(InvariantViolation, match="no longer known"):
-        known.membership_at(Index(4))
-    known.compact(Index(9))
-    known.truncate(Index(1))
-    assert known.current.voters == (N2,), "the last one stays: it is below the log"
+        history.membership_at(Index(4))
+    history.compact(Index(9))
+    history.truncate(Index(1))
+    assert history.current.voters == (N2,), "the last one stays: it is below the log"
 
 
-def test_an_entry_that_holds_no_membership_stops_the_node() -> None:
+def test_invalid_config_entry_raises_invariant_violation() -> None:
     with pytest.raises(InvariantViolation, match="entry 4 has no valid membership"):
         MembershipHistory(THREE, Index(3), [Entry(Index(4), Term(1), EntryKind.CONFIG, 0, b"?")])
 
@@ -175,13 +175,15 @@ LEARNING = Membership(THREE.voters, (), (Learner(N4, True, N3),), (*THREE.addres
         (THREE, UpdateAddress(N2, "x:9"), "{n1 n2 n3}"),
     ],
 )
-def test_what_changes_make(before: Membership, change: MembershipChange, after: str) -> None:
-    made = apply_change(before, change)
-    assert membership_text(made).partition("}")[0] + "}" == after
-    assert set(dict(made.addresses)) == set(made.members), "addresses come and go with their nodes"
+def test_apply_change_yields_expected_members_each_with_address(
+    before: Membership, change: MembershipChange, after: str
+) -> None:
+    result = apply_change(before, change)
+    assert membership_text(result).partition("}")[0] + "}" == after
+    assert set(dict(result.addresses)) == set(result.members), "addresses come and go with their nodes"
 
 
-def test_a_move_changes_one_address() -> None:
+def test_update_address_changes_only_that_members_address() -> None:
     assert dict(apply_change(THREE, UpdateAddress(N2, "x:9")).addresses) == {
         "n1": "a:1",
         "n2": "x:9",
@@ -201,17 +203,17 @@ def test_a_move_changes_one_address() -> None:
         (UpdateAddress(N4, "d:1"), "n4 is not a member"),
     ],
 )
-def test_changes_that_cannot_be(change: MembershipChange, why: str) -> None:
+def test_invalid_membership_change_is_rejected_with_reason(change: MembershipChange, why: str) -> None:
     with pytest.raises(ChangeRejectedError, match=why):
         apply_change(THREE, change)
 
 
-def test_the_last_voter_stays() -> None:
+def test_removing_last_voter_is_rejected() -> None:
     with pytest.raises(ChangeRejectedError, match="the last voter"):
         apply_change(Membership.from_voters("n1"), RemoveMember(N1))
 
 
-def test_a_cluster_has_a_largest_size() -> None:
+def test_adding_member_beyond_max_members_is_rejected() -> None:
     full = Membership.from_voters(*(f"m{i}" for i in range(MAX_MEMBERS)))
     with pytest.raises(ChangeRejectedError, match="at most 64"):
         apply_change(full, AddLearner(N1, "a:1"))
@@ -222,8 +224,9 @@ def test_a_cluster_has_a_largest_size() -> None:
     st.sampled_from(["n1", "n2", "n3", "n4", "n5"]),
     st.data(),
 )
-def test_any_change_is_two_sound_steps(current: Membership, name: str, data: st.DataObject) -> None:
-    """Against the rules of what may follow on what; and asking again for what is done changes nothing."""
+def test_membership_change_takes_at_most_two_valid_steps_and_is_idempotent(
+    current: Membership, name: str, data: st.DataObject
+) -> None:
     node = NodeId(name)
     replaces = data.draw(st.sampled_from([None, N1, N2]))
     kinds: list[MembershipChange] = [
@@ -261,7 +264,7 @@ HALVES = [
 
 
 @pytest.mark.parametrize("halves", HALVES)
-def test_joint_votes_against_brute_force(halves: tuple[tuple[NodeId, ...], ...]) -> None:
+def test_joint_vote_needs_majority_of_both_voter_sets(halves: tuple[tuple[NodeId, ...], ...]) -> None:
     nodes = (N1, N2, N3, N4, N5)
     for answers in product((True, False, None), repeat=len(nodes)):
         votes = {node: answer for node, answer in zip(nodes, answers, strict=True) if answer is not None}
@@ -276,7 +279,9 @@ def test_joint_votes_against_brute_force(halves: tuple[tuple[NodeId, ...], ...])
 
 @pytest.mark.parametrize("halves", HALVES)
 @given(st.lists(st.integers(0, 4), min_size=5, max_size=5))
-def test_joint_values_against_brute_force(halves: tuple[tuple[NodeId, ...], ...], numbers: list[int]) -> None:
+def test_joint_majority_value_is_highest_value_reached_by_both_majorities(
+    halves: tuple[tuple[NodeId, ...], ...], numbers: list[int]
+) -> None:
     values = dict(zip((N1, N2, N3, N4, N5), numbers, strict=True))
 
     def reached(value: int) -> bool:

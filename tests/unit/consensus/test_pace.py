@@ -1,4 +1,4 @@
-"""A follower that the majority doesn't need gets fewer messages, and nobody waits long for that."""
+"""Tests for pacing: a follower that the quorum doesn't need gets fewer messages, with bounded delay."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ def behind(cluster: Cluster, name: str) -> int:
 
 
 def write(cluster: Cluster, name: str = "n1") -> bool:
-    """Whether it is committed there before any time passes."""
+    """Propose an entry on node ``name``, and return whether it commits there before any time passes."""
     cluster.propose(name, b"entry")
     cluster.settle()
     return cluster.node(name).commit_index == cluster.node("n1").log.last_index
 
 
-def test_one_message_has_several_entries(cluster: Cluster) -> None:
+def test_paced_follower_gets_several_entries_in_one_message(cluster: Cluster) -> None:
     for count in range(1, 6):
         assert write(cluster)
         assert behind(cluster, "n3") == count
@@ -42,8 +42,8 @@ def test_one_message_has_several_entries(cluster: Cluster) -> None:
     assert len(sent.message.entries) == 5
 
 
-def test_a_follower_that_is_several_windows_behind_does_not_wait() -> None:
-    """It would get one window per pause, and might never catch up (seed 611676)."""
+def test_follower_several_windows_behind_catches_up_in_one_pacing_interval() -> None:
+    """With one window per interval, it might never catch up (seed 611676)."""
     limits = RaftLimits(max_append_entries=1, max_inflight_messages=1)
     cluster = Cluster(["n1", "n2", "n3"], timing=TIMING, limits=limits)
     cluster.elect("n1")
@@ -56,20 +56,20 @@ def test_a_follower_that_is_several_windows_behind_does_not_wait() -> None:
     assert not behind(cluster, "n3")
 
 
-def test_after_a_pause_nothing_waits(cluster: Cluster) -> None:
+def test_first_write_after_idle_interval_reaches_paced_follower_immediately(cluster: Cluster) -> None:
     cluster.advance(TIMING.pace_ms)
     assert write(cluster)
     assert not behind(cluster, "n3")
 
 
-def test_the_last_write_is_applied_everywhere_with_the_commit_notice(cluster: Cluster) -> None:
+def test_paced_follower_commits_last_write_after_commit_notice_delay(cluster: Cluster) -> None:
     assert write(cluster)
     cluster.advance(TIMING.commit_notice_ms)
     cluster.settle()
     assert cluster.node("n3").commit_index == cluster.node("n1").commit_index
 
 
-def test_a_reply_after_the_commit_notice_gets_another(cluster: Cluster) -> None:
+def test_follower_that_acknowledges_after_commit_notice_still_learns_commit_index(cluster: Cluster) -> None:
     cluster.advance(TIMING.pace_ms)
     cluster.servers["n3"].disk.slow = True
     assert write(cluster)
@@ -81,19 +81,19 @@ def test_a_reply_after_the_commit_notice_gets_another(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("slow", ["n1", "n2"])
-def test_a_hung_disk_delays_only_one_write(cluster: Cluster, slow: str) -> None:
-    began_ms = cluster.now_ms
+def test_hung_disk_delays_only_one_write_by_pacing_interval(cluster: Cluster, slow: str) -> None:
+    started_ms = cluster.now_ms
     leader = cluster.node("n1")
     cluster.servers[slow].disk.slow = True
     assert not write(cluster)
     while leader.commit_index < leader.log.last_index:
         cluster.advance(cluster.due_ms("n1") - cluster.now_ms)
         cluster.settle()
-    assert cluster.now_ms == pytest.approx(began_ms + TIMING.pace_ms)
+    assert cluster.now_ms == pytest.approx(started_ms + TIMING.pace_ms)
     assert write(cluster)
 
 
-def test_a_silent_follower_delays_only_one_read(cluster: Cluster) -> None:
+def test_crashed_follower_delays_only_one_read(cluster: Cluster) -> None:
     cluster.crash("n2")
     cluster.read("n1", 2)
     assert not cluster.in_flight("n1", "n3")
@@ -104,18 +104,18 @@ def test_a_silent_follower_delays_only_one_read(cluster: Cluster) -> None:
     assert role.read_round is None
 
 
-def test_its_own_writes_do_not_wait(cluster: Cluster) -> None:
+def test_write_through_paced_follower_commits_without_delay(cluster: Cluster) -> None:
     assert write(cluster, "n3")
 
 
-def test_its_own_reads_do_not_wait(cluster: Cluster) -> None:
+def test_read_on_paced_follower_updates_its_commit_index_without_delay(cluster: Cluster) -> None:
     assert write(cluster)
     cluster.read("n3", 2)
     cluster.settle()
     assert cluster.node("n3").commit_index == cluster.node("n1").commit_index
 
 
-def test_a_transfer_does_not_wait(cluster: Cluster) -> None:
+def test_leadership_transfer_to_paced_follower_is_not_delayed(cluster: Cluster) -> None:
     assert write(cluster)
     cluster.transfer("n1", "n3")
     cluster.settle()

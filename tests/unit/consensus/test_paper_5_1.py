@@ -1,4 +1,4 @@
-"""Raft paper, section 5.1: terms."""
+"""Tests for section 5.1 of the Raft paper: terms."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ ROLES = {"follower": Follower, "pre-candidate": PreCandidate, "candidate": Candi
     ],
     ids=lambda message: type(message).__name__,
 )
-def test_a_larger_term_is_adopted_and_makes_a_follower(role: str, message: Message) -> None:
+def test_node_persists_higher_term_from_message_and_becomes_follower(role: str, message: Message) -> None:
     """If one server's current term is smaller than the other's, it updates to the larger value."""
     single = in_role(role)
     assert isinstance(single.node.role, ROLES[role])
@@ -65,7 +65,7 @@ def test_a_larger_term_is_adopted_and_makes_a_follower(role: str, message: Messa
     "message",
     [append(0, 0), Heartbeat(Index(0), Index(0), 1), AppendEntriesReply(Index(0)), HeartbeatReply(0)],
 )
-def test_a_leader_that_learns_of_a_larger_term_steps_down(message: Message) -> None:
+def test_leader_steps_down_on_message_with_higher_term(message: Message) -> None:
     """If a leader discovers that its term is out of date, it immediately reverts to follower state."""
     single = Single(log=[1, 3])
     single.lead()
@@ -75,7 +75,7 @@ def test_a_leader_that_learns_of_a_larger_term_steps_down(message: Message) -> N
 
 
 @pytest.mark.parametrize("role", ["follower", "candidate", "leader"])
-def test_requests_of_a_stale_term_are_refused(role: str) -> None:
+def test_request_with_stale_term_is_rejected_without_state_change(role: str) -> None:
     """If a server receives a request with a stale term number, it rejects the request."""
     single = Single(log=[1, 3])
     if role == "candidate":
@@ -92,17 +92,17 @@ def test_requests_of_a_stale_term_are_refused(role: str) -> None:
     assert isinstance(single.node.role, ROLES[role])
 
 
-def test_a_stale_leader_learns_the_new_term_from_the_answer() -> None:
+def test_reply_to_stale_leader_carries_current_term() -> None:
     """Current terms are exchanged whenever servers communicate."""
     single = Single(log=[1, 3])
     for message in (append(2, 2), Heartbeat(Index(0), Index(0), 5)):
-        (answer,) = single.receive("n2", message, term=2)
-        assert answer.term == 3
-        assert answer.receiver == "n2"
+        (reply,) = single.receive("n2", message, term=2)
+        assert reply.term == 3
+        assert reply.receiver == "n2"
 
 
-def test_answers_of_a_stale_term_are_ignored() -> None:
-    """E5: a vote that was granted in an older term counts for nothing now."""
+def test_vote_granted_in_stale_term_is_not_counted() -> None:
+    """Rule E5."""
     single = Single()
     single.stand()
     single.time_out()
@@ -114,8 +114,8 @@ def test_answers_of_a_stale_term_are_ignored() -> None:
     assert isinstance(single.node.role, Leader)
 
 
-def test_the_vote_is_forgotten_only_with_a_new_term() -> None:
-    """E4: stepping down within a term keeps votedFor."""
+def test_leader_stepping_down_within_term_keeps_its_vote() -> None:
+    """Rule E4."""
     single = Single()
     single.lead()
     single.wait(301)
@@ -126,10 +126,8 @@ def test_the_vote_is_forgotten_only_with_a_new_term() -> None:
     ]
 
 
-def test_strangers_are_not_heard() -> None:
-    """Of those who are no members, only who leads or would lead (thesis 4.1); and nothing that is
-    addressed to another node.
-    """
+def test_non_member_replies_and_proposals_and_misaddressed_messages_are_ignored() -> None:
+    """A non-member's messages are handled only if it is a leader or a candidate (thesis 4.1)."""
     single = Single()
     assert single.receive("n9", HeartbeatReply(1), term=9) == []
     assert single.receive("n9", RequestVoteReply(granted=True), term=9) == []
@@ -140,8 +138,8 @@ def test_strangers_are_not_heard() -> None:
     assert single.node.current_term == 0
 
 
-def test_leaders_and_candidates_that_are_no_members_are_heard() -> None:
-    """It may be our own membership that is old (thesis 4.1)."""
+def test_vote_request_and_heartbeat_from_non_member_are_accepted() -> None:
+    """The local membership may be outdated (thesis 4.1)."""
     single = Single()
     assert messages(single.receive("n9", RequestVote(Index(0), Term(0)), term=3), RequestVoteReply) == [
         RequestVoteReply(granted=True)

@@ -1,4 +1,4 @@
-"""Raft paper, section 5.2: leader election. (PreVote comes before it; see test_thesis_9_6.py.)"""
+"""Tests for section 5.2 of the Raft paper: leader election. PreVote has its own test module."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tests.support.consensus.harness import Cluster, entry
 from tests.support.consensus.single import Single, append, votes
 
 
-def test_servers_begin_as_followers() -> None:
+def test_node_starts_as_follower_without_leader() -> None:
     """When servers start up, they begin as followers."""
     assert isinstance(Single().node.role, Follower)
     assert Single().node.leader is None
 
 
-def test_a_server_remains_follower_while_it_hears_a_leader() -> None:
+def test_node_remains_follower_while_receiving_heartbeats() -> None:
     """A server remains in follower state as long as it receives valid RPCs from a leader or candidate."""
     single = Single()
     for _ in range(20):
@@ -30,7 +30,7 @@ def test_a_server_remains_follower_while_it_hears_a_leader() -> None:
     assert isinstance(single.node.role, PreCandidate)
 
 
-def test_granting_a_vote_resets_the_election_timeout() -> None:
+def test_granting_vote_resets_election_timeout() -> None:
     """... without receiving AppendEntries from current leader or granting vote to candidate (Figure 2)."""
     single = Single()
     single.wait(290)
@@ -39,8 +39,8 @@ def test_granting_a_vote_resets_the_election_timeout() -> None:
     assert isinstance(single.node.role, Follower)
 
 
-def test_refusing_a_vote_does_not_reset_the_election_timeout_for_good() -> None:
-    """A candidate that can't win must not keep those that can from standing."""
+def test_rejecting_vote_does_not_reset_election_timeout() -> None:
+    """A candidate that can't win must not keep other nodes from campaigning."""
     single = Single(log=[1, 1], term=2)
     single.wait(290)
     single.receive("n2", RequestVote(Index(0), Term(0)), term=2)
@@ -58,7 +58,7 @@ def test_leaders_send_periodic_heartbeats_to_all_followers() -> None:
         assert sorted(each.receiver for each in sent if isinstance(each.message, Heartbeat)) == single.peers
 
 
-def test_to_begin_an_election_a_follower_increments_its_term_and_votes_for_itself() -> None:
+def test_candidate_increments_term_votes_for_itself_and_requests_votes() -> None:
     """It increments its current term, transitions to candidate, votes for itself and asks all others."""
     single = Single(5, term=3)
     sent = single.stand()
@@ -98,11 +98,10 @@ def test_to_begin_an_election_a_follower_increments_its_term_and_votes_for_itsel
         (4, 1, 2, Follower),
     ],
 )
-def test_a_candidate_wins_with_a_majority(size: int, granted: int, refused: int, role: type) -> None:
-    """A candidate wins an election if it receives votes from a majority of the servers in the full cluster.
-
-    NB: an election that can't be won any more ends in the follower state at once.
-    """
+def test_candidate_wins_with_majority_and_steps_down_once_majority_is_impossible(
+    size: int, granted: int, refused: int, role: type
+) -> None:
+    """A candidate wins an election if it receives votes from a majority of the full cluster."""
     single = Single(size)
     single.stand()
     for i, peer in enumerate(single.peers[: granted + refused]):
@@ -111,14 +110,14 @@ def test_a_candidate_wins_with_a_majority(size: int, granted: int, refused: int,
     assert isinstance(single.node.role, role)
 
 
-def test_a_lone_server_elects_itself() -> None:
+def test_single_node_elects_itself_and_applies_no_op() -> None:
     single = Single(1)
     single.time_out()
     assert isinstance(single.node.role, Leader)
     assert [each.kind for each in single.applied] == [EntryKind.NOOP]
 
 
-def test_a_vote_counts_once_however_often_it_arrives() -> None:
+def test_duplicate_vote_counts_once() -> None:
     single = Single(5)
     single.stand()
     for _ in range(3):
@@ -126,8 +125,8 @@ def test_a_vote_counts_once_however_often_it_arrives() -> None:
     assert isinstance(single.node.role, Candidate)
 
 
-def test_each_server_votes_for_at_most_one_candidate_in_a_term() -> None:
-    """First come, first served; the same candidate is granted again (E6), whose first answer was lost."""
+def test_node_votes_for_at_most_one_candidate_per_term() -> None:
+    """E6: the same candidate is granted the vote again, because the first reply may have been lost."""
     single = Single()
     for candidate, granted in [("n2", True), ("n3", False), ("n2", True), ("n3", False)]:
         sent = single.receive(candidate, RequestVote(Index(0), Term(0)), term=1)
@@ -136,7 +135,7 @@ def test_each_server_votes_for_at_most_one_candidate_in_a_term() -> None:
     assert votes(sent) == [True]
 
 
-def test_a_vote_is_promised_only_when_it_is_durable() -> None:
+def test_vote_is_sent_only_after_being_persisted() -> None:
     """Figure 2: persistent state is updated on stable storage before responding to RPCs (E1)."""
     single = Single(instant_disk=False)
     assert single.receive("n2", RequestVote(Index(0), Term(0)), term=1) == []
@@ -145,7 +144,7 @@ def test_a_vote_is_promised_only_when_it_is_durable() -> None:
     assert single.ready.write is None
 
 
-def test_a_candidates_own_vote_counts_only_when_it_is_durable() -> None:
+def test_candidates_own_vote_counts_only_after_being_persisted() -> None:
     single = Single(1, instant_disk=False)
     single.time_out()
     single.wait(10)
@@ -154,8 +153,8 @@ def test_a_candidates_own_vote_counts_only_when_it_is_durable() -> None:
     assert isinstance(single.node.role, Leader)
 
 
-def test_a_late_completion_of_an_older_write_is_no_vote() -> None:
-    """A write of term 1 completes when the node stands for term 2: it isn't the vote of term 2."""
+def test_completed_disk_write_of_older_term_does_not_count_as_own_vote() -> None:
+    """A write from term 1 completes while the node campaigns for term 2."""
     single = Single(3, instant_disk=False)
     single.receive("n2", append(0, 0), term=1)
     single.write_done()
@@ -167,7 +166,7 @@ def test_a_late_completion_of_an_older_write_is_no_vote() -> None:
     assert single.node.role.votes == {}
 
 
-def test_a_node_does_not_stand_again_while_its_disk_is_busy_with_its_term() -> None:
+def test_candidate_starts_no_new_election_until_its_term_is_persisted() -> None:
     """Another term would only queue behind it: a disk slower than the election timeout would elect nobody."""
     single = Single(3, instant_disk=False)
     single.time_out()
@@ -180,14 +179,14 @@ def test_a_node_does_not_stand_again_while_its_disk_is_busy_with_its_term() -> N
     assert single.node.role.votes == {"n1": True}
 
 
-def test_a_restarted_server_remembers_its_vote() -> None:
+def test_restarted_node_honors_its_persisted_vote() -> None:
     single = Single(term=4, vote="n3")
     for candidate, granted in [("n2", False), ("n3", True)]:
         sent = single.receive(candidate, RequestVote(Index(0), Term(0)), term=4)
         assert votes(sent) == [granted]
 
 
-def test_a_candidate_returns_to_follower_when_a_leader_of_its_term_speaks() -> None:
+def test_candidate_becomes_follower_on_message_from_leader_of_same_term() -> None:
     """If the leader's term is at least as large as the candidate's, the candidate recognizes the leader."""
     for message in (append(0, 0), Heartbeat(Index(0), Index(0), 1)):
         single = Single()
@@ -198,7 +197,7 @@ def test_a_candidate_returns_to_follower_when_a_leader_of_its_term_speaks() -> N
         assert single.node.voted_for == "n1"
 
 
-def test_a_candidate_refuses_an_older_leader_and_continues() -> None:
+def test_candidate_stays_candidate_on_append_from_older_term() -> None:
     """If the term in the RPC is smaller, the candidate rejects it and continues in candidate state."""
     single = Single(term=5)
     single.stand()
@@ -206,7 +205,7 @@ def test_a_candidate_refuses_an_older_leader_and_continues() -> None:
     assert isinstance(single.node.role, Candidate)
 
 
-def test_a_candidate_without_a_majority_times_out_and_tries_again() -> None:
+def test_candidate_without_majority_times_out_and_starts_new_election() -> None:
     """When this happens, each candidate will time out and start a new election by incrementing its term."""
     single = Single()
     single.stand()
@@ -217,7 +216,7 @@ def test_a_candidate_without_a_majority_times_out_and_tries_again() -> None:
     assert single.node.current_term == 2
 
 
-def test_a_new_leader_announces_itself_at_once() -> None:
+def test_new_leader_immediately_sends_heartbeat_and_append_to_all_peers() -> None:
     """It then sends heartbeat messages to all of the other servers to prevent new elections."""
     sent = Single(5).lead()
     for kind in (Heartbeat, AppendEntries):
@@ -229,29 +228,29 @@ def test_a_new_leader_announces_itself_at_once() -> None:
         ]
 
 
-def test_election_timeouts_are_spread_over_the_whole_interval() -> None:
+def test_election_timeouts_are_spread_over_whole_interval() -> None:
     """Raft uses randomized election timeouts to ensure that split votes are rare."""
     timing = RaftTiming()
     low = timing.election_timeout_min_ms
     high = timing.election_timeout_max_ms
     draws = [Cluster(["n1", "n2", "n3"], seed=seed).node("n1").tick_due_at_ms for seed in range(600)]
-    assert all(low <= each <= high for each in draws)
+    assert all(low <= timeout <= high for timeout in draws)
     tenth = (high - low) / 10
-    assert {int((each - low) // tenth) for each in draws} >= set(range(10))
+    assert {int((timeout - low) // tenth) for timeout in draws} >= set(range(10))
 
 
-def test_split_votes_are_rare() -> None:
-    """A follower's timeout falls within a millisecond of another's in few of 1000 elections."""
-    chance = random.Random(5)
+def test_first_two_election_timeouts_are_rarely_within_one_millisecond() -> None:
+    """This makes split votes rare."""
+    rng = random.Random(5)
     close = 0
     for seed in range(1000):
-        cluster = Cluster(["n1", "n2", "n3", "n4", "n5"], seed=chance.randrange(1 << 30) + seed)
+        cluster = Cluster(["n1", "n2", "n3", "n4", "n5"], seed=rng.randrange(1 << 30) + seed)
         first, second, *_ = sorted(server.node.tick_due_at_ms for server in cluster.living if server.node)
         close += second - first < 1
     assert close < 100
 
 
-def test_every_node_can_be_the_leader_in_turn() -> None:
+def test_each_node_can_be_elected_leader_in_succession() -> None:
     cluster = Cluster(["n1", "n2", "n3"])
     for name in ["n1", "n2", "n3", "n1"]:
         cluster.now_ms += 700
@@ -259,8 +258,7 @@ def test_every_node_can_be_the_leader_in_turn() -> None:
         assert cluster.leaders == [name]
 
 
-def test_a_leader_ignores_its_own_election_timeout() -> None:
-    """A leader never asks itself for votes; its term stays (campaign while leader)."""
+def test_leader_with_quorum_keeps_role_and_term_past_election_timeout() -> None:
     single = Single()
     single.lead()
     for _ in range(40):

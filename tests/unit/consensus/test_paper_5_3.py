@@ -1,4 +1,4 @@
-"""Raft paper, section 5.3: log replication."""
+"""Tests for section 5.3 of the Raft paper: log replication."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ N2 = NodeId("n2")
 N3 = NodeId("n3")
 
 
-def test_the_leader_appends_and_sends_in_parallel() -> None:
+def test_leader_sends_new_entries_to_all_followers_in_parallel() -> None:
     """The leader appends the command to its log, then issues AppendEntries RPCs in parallel."""
     single = Single(5, instant_disk=True)
     single.lead()
@@ -61,7 +61,7 @@ def test_the_leader_appends_and_sends_in_parallel() -> None:
         (4, 2, True),
     ],
 )
-def test_an_entry_is_committed_once_a_majority_has_it(size: int, acks: int, committed: bool) -> None:
+def test_entry_is_committed_once_replicated_on_majority(size: int, acks: int, committed: bool) -> None:
     """A log entry is committed once the leader that created it has replicated it on a majority."""
     single = Single(size)
     if size == 1:
@@ -74,7 +74,7 @@ def test_an_entry_is_committed_once_a_majority_has_it(size: int, acks: int, comm
     assert [each.index for each in single.applied] == ([1] if committed else [])
 
 
-def test_the_leader_counts_itself_only_when_its_own_disk_has_the_entry() -> None:
+def test_leader_counts_toward_majority_only_after_persisting_entry() -> None:
     """Law 3 (L15): two acknowledgements of five and the leader's own unwritten entry are no majority."""
     single = Single(5, instant_disk=False)
     single.stand()
@@ -90,7 +90,7 @@ def test_the_leader_counts_itself_only_when_its_own_disk_has_the_entry() -> None
     assert single.node.commit_index == 1
 
 
-def test_a_late_completion_of_an_older_term_is_not_counted() -> None:
+def test_completed_disk_write_of_older_term_does_not_advance_durable_index() -> None:
     """L14, the ABA race: what was written in term 1 says nothing about the same indexes in term 2."""
     single = Single(3)
     single.lead()
@@ -99,7 +99,7 @@ def test_a_late_completion_of_an_older_term_is_not_counted() -> None:
     assert single.leader_role.durable_index == 1
 
 
-def test_the_leader_tells_followers_the_commit_index() -> None:
+def test_leader_sends_commit_index_in_appends_and_heartbeats() -> None:
     """The leader keeps track of the highest committed index and includes it in future AppendEntries."""
     single = Single()
     single.lead()
@@ -111,7 +111,7 @@ def test_the_leader_tells_followers_the_commit_index() -> None:
     assert notice == Heartbeat(Index(1), Index(1), 2, time_ms=50)
 
 
-def test_followers_apply_in_log_order_up_to_the_leaders_commit() -> None:
+def test_follower_applies_committed_entries_once_in_log_order() -> None:
     """Once a follower learns that an entry is committed, it applies it (in log order)."""
     single = Single()
     for commit in (0, 2, 2, 1, 3):
@@ -119,7 +119,7 @@ def test_followers_apply_in_log_order_up_to_the_leaders_commit() -> None:
     assert [each.index for each in single.applied] == [1, 2, 3]
 
 
-def test_the_commit_index_stays_within_what_the_request_checked() -> None:
+def test_follower_commit_index_is_capped_at_last_entry_of_request() -> None:
     """commitIndex = min(leaderCommit, index of last NEW entry) (Figure 2; L3, L4)."""
     single = Single(log=[1, 1, 1, 1])
     single.receive("n2", append(1, 1, entries(1, first=2), commit=9), term=2)
@@ -128,7 +128,7 @@ def test_the_commit_index_stays_within_what_the_request_checked() -> None:
     assert single.node.commit_index == 2
 
 
-def test_a_heartbeat_commits_no_further_than_the_known_match() -> None:
+def test_heartbeat_commits_only_up_to_match_index_and_never_backwards() -> None:
     single = Single(log=[1, 1, 1, 1])
     single.receive("n2", Heartbeat(Index(9), Index(2), 1), term=2)
     assert single.node.commit_index == 2
@@ -150,7 +150,9 @@ def test_a_heartbeat_commits_no_further_than_the_known_match() -> None:
         ([], 1, 1, AppendEntriesRejection(Index(1), Index(0), Term(0))),
     ],
 )
-def test_the_consistency_check(log: list[int], prev: int, prev_term: int, answer: object) -> None:
+def test_append_is_rejected_with_hint_unless_previous_entry_matches(
+    log: list[int], prev: int, prev_term: int, answer: object
+) -> None:
     """If the follower does not find an entry in its log with the same index and term, it refuses."""
     single = Single(log=log)
     sent = single.receive("n2", append(prev, prev_term), term=4)
@@ -171,7 +173,7 @@ def test_the_consistency_check(log: list[int], prev: int, prev_term: int, answer
         ([1, 1, 2], 1, [1, 3, 3], [1, 1, 3, 3]),
     ],
 )
-def test_followers_logs_become_the_leaders(
+def test_follower_replaces_conflicting_entries_and_keeps_matching_entries(
     log: list[int], prev: int, new: list[int], result: list[int]
 ) -> None:
     """If an existing entry conflicts with a new one, delete it and all that follow; append the rest."""
@@ -186,22 +188,22 @@ def test_followers_logs_become_the_leaders(
     )
 
 
-def test_an_acknowledgement_leaves_when_its_entries_are_durable() -> None:
+def test_follower_acknowledges_entries_only_after_persisting_them() -> None:
     single = Single(instant_disk=False)
     assert messages(single.receive("n2", append(0, 0, entries(1, 1)), term=1), AppendEntriesReply) == []
     single.receive("n2", append(2, 1, entries(1, first=3)), term=1)
     assert messages(single.write_done(), AppendEntriesReply) == [AppendEntriesReply(Index(2))]
 
 
-def test_an_acknowledgement_covers_what_was_asked_not_the_last_index() -> None:
-    """L7: our tail beyond the request may be another leader's."""
+def test_acknowledgement_reports_end_of_request_not_end_of_log() -> None:
+    """L7: the follower's entries beyond the request may come from another leader."""
     single = Single(log=[1, 1, 1, 1])
     sent = single.receive("n2", append(1, 1, entries(1, first=2)), term=2)
     assert messages(sent, AppendEntriesReply) == [AppendEntriesReply(Index(2))]
 
 
-def test_a_promise_of_a_term_that_ended_within_the_turn_is_void() -> None:
-    """A leader of term 2 cuts, within the turn, what was to be acknowledged to the leader of term 1."""
+def test_unsent_acknowledgement_is_dropped_when_new_leader_overwrites_entries() -> None:
+    """Both leaders' requests arrive in the same turn."""
     single = Single()
     me = NodeId("n1")
     single.node.step(Envelope(N2, me, Term(1), append(0, 0, entries(1, 1))))
@@ -213,15 +215,15 @@ def test_a_promise_of_a_term_that_ended_within_the_turn_is_void() -> None:
     ]
 
 
-def test_committed_entries_are_never_cut() -> None:
-    """L13: a node that is asked to has seen the impossible, and stops."""
+def test_overwriting_committed_entry_raises_invariant_violation() -> None:
+    """Rule L13."""
     single = Single(log=[1, 1])
     single.receive("n2", append(2, 1, commit=2), term=1)
     with pytest.raises(InvariantViolation, match="committed index 2"):
         single.receive("n3", append(1, 1, entries(2, first=2)), term=2)
 
 
-def test_next_index_begins_after_the_leaders_last_entry() -> None:
+def test_new_leader_starts_replicating_after_its_last_entry() -> None:
     """When a leader first comes to power, it initializes all nextIndex values just after its last index."""
     single = Single(log=[1, 1, 2])
     sent = single.lead()
@@ -231,8 +233,8 @@ def test_next_index_begins_after_the_leaders_last_entry() -> None:
         assert [each.term for each in request.entries] == [3]
 
 
-def test_a_refusal_moves_next_index_back_and_never_match_index() -> None:
-    """After a rejection, the leader decrements nextIndex and retries; L8: a refusal is no acknowledgement."""
+def test_rejection_lowers_next_index_and_leaves_match_index_unchanged() -> None:
+    """After a rejection, the leader decrements nextIndex and retries. L8: it acknowledges nothing."""
     single = Single(log=[1, 1, 2, 2, 2])
     single.lead()
     sent = single.receive("n2", AppendEntriesRejection(Index(5), Index(4), Term(1)))
@@ -244,7 +246,7 @@ def test_a_refusal_moves_next_index_back_and_never_match_index() -> None:
     assert single.node.commit_index == 0
 
 
-def test_stale_and_repeated_answers_move_nothing_back() -> None:
+def test_stale_replies_do_not_lower_match_index_or_next_index() -> None:
     """L5: matchIndex increases monotonically, and nextIndex stays above it."""
     single = Single(log=[1, 1, 1])
     single.lead()
@@ -258,25 +260,25 @@ def test_stale_and_repeated_answers_move_nothing_back() -> None:
         assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.REPLICATE, 4, 6)
 
 
-def test_a_repeated_refusal_is_not_counted_twice() -> None:
+def test_duplicate_rejection_is_ignored() -> None:
     single = Single(log=[1, 2, 3, 4])
     single.lead()
-    refusal = AppendEntriesRejection(Index(4), Index(3), Term(3))
-    single.receive("n2", refusal)
+    rejection = AppendEntriesRejection(Index(4), Index(3), Term(3))
+    single.receive("n2", rejection)
     assert single.leader_role.progress[N2].next_index == 4
-    assert messages(single.receive("n2", refusal), AppendEntries) == []
+    assert messages(single.receive("n2", rejection), AppendEntries) == []
     assert single.leader_role.progress[N2].next_index == 4
 
 
-def test_an_acknowledgement_of_what_was_never_sent_stops_the_node() -> None:
+def test_acknowledgement_of_unsent_entry_raises_invariant_violation() -> None:
     single = Single()
     single.lead()
     with pytest.raises(InvariantViolation, match="never sent"):
         single.acknowledge("n2", 7)
 
 
-def test_a_probing_leader_sends_one_request_at_a_time() -> None:
-    """The probe of a follower is released by its own answer (MsgAppRespWaitReset), not by another's."""
+def test_probing_leader_sends_one_append_at_a_time() -> None:
+    """MsgAppRespWaitReset: only the probed follower's own reply releases the next request."""
     single = Single()
     single.lead()
     single.acknowledge("n3", 1)
@@ -290,7 +292,9 @@ def test_a_probing_leader_sends_one_request_at_a_time() -> None:
 
 
 @pytest.mark.parametrize(("lost", "mode", "next_index"), [(False, "replicate", 4), (True, "probe", 2)])
-def test_a_lost_link_makes_a_probe_of_what_was_in_flight(lost: bool, mode: str, next_index: int) -> None:
+def test_lost_connection_resets_progress_to_probing_after_match_index(
+    lost: bool, mode: str, next_index: int
+) -> None:
     single = Single()
     single.lead()
     single.acknowledge("n2", 1)
@@ -302,7 +306,7 @@ def test_a_lost_link_makes_a_probe_of_what_was_in_flight(lost: bool, mode: str, 
     assert (progress.mode.value, progress.next_index) == (mode, next_index)
 
 
-def test_followers_forward_proposals_and_refuse_without_a_leader() -> None:
+def test_follower_forwards_proposals_and_rejects_them_without_leader() -> None:
     """If a client contacts a follower, the follower redirects it: here, it forwards the batches."""
     single = Single()
     assert not single.node.propose([b"a"])
@@ -311,7 +315,7 @@ def test_followers_forward_proposals_and_refuse_without_a_leader() -> None:
     assert [(each.receiver, each.message) for each in single.end_turn()] == [(N2, Propose((b"a", b"b")))]
 
 
-def test_a_candidate_takes_no_proposals() -> None:
+def test_candidate_rejects_proposals_and_reads() -> None:
     single = Single()
     single.stand()
     assert not single.node.propose([b"a"])
@@ -320,7 +324,7 @@ def test_a_candidate_takes_no_proposals() -> None:
     assert single.terms == []
 
 
-def test_uncommitted_data_is_bounded() -> None:
+def test_leader_rejects_proposals_while_uncommitted_bytes_exceed_limit() -> None:
     single = Single(limits=RaftLimits(max_pending_bytes=10))
     single.lead()
     single.acknowledge("n2", 1)
@@ -331,7 +335,7 @@ def test_uncommitted_data_is_bounded() -> None:
     assert single.node.propose([b"y"])
 
 
-def test_committed_entries_are_handed_out_once_and_in_bounded_turns() -> None:
+def test_committed_entries_are_applied_once_in_batches_of_max_apply_bytes() -> None:
     single = Single(limits=RaftLimits(max_apply_bytes=2), instant_disk=False)
     five = [entry(i, 1, b"x") for i in range(1, 6)]
     single.receive("n2", append(0, 0, five, commit=5), term=1)
@@ -354,7 +358,7 @@ FIGURE_7 = {
 
 
 @pytest.mark.parametrize("scenario", sorted(FIGURE_7))
-def test_figure_7_the_leader_brings_every_log_into_line(scenario: str) -> None:
+def test_divergent_follower_logs_of_figure_7_converge_to_leaders_log(scenario: str) -> None:
     """The leader forces the followers' logs to duplicate its own; with n3's vote, whose log is short."""
     leader_log = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6]
     logs = {"n1": entries(*leader_log), "n2": entries(*FIGURE_7[scenario]), "n3": entries(1)}

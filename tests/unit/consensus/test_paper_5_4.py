@@ -1,4 +1,4 @@
-"""Raft paper, section 5.4: safety; Figure 3 and Figure 8."""
+"""Tests for section 5.4 of the Raft paper: safety, including Figures 3 and 8."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.consensus.single import Single, messages, votes
         ([1], 0, 0, False),
     ],
 )
-def test_a_voter_denies_its_vote_if_its_own_log_is_more_up_to_date(
+def test_voter_denies_vote_if_its_log_is_more_up_to_date(
     log: list[int], last_index: int, last_term: int, granted: bool
 ) -> None:
     """5.4.1: the voter denies its vote if its own log is more up-to-date than that of the candidate."""
@@ -63,14 +63,16 @@ def test_a_voter_denies_its_vote_if_its_own_log_is_more_up_to_date(
         ("n1", 3, 3, False),
     ],
 )
-def test_the_vote_table(voted_for: str | None, last_index: int, last_term: int, granted: bool) -> None:
+def test_vote_requires_up_to_date_log_and_no_vote_for_another_candidate(
+    voted_for: str | None, last_index: int, last_term: int, granted: bool
+) -> None:
     """Figure 2, RequestVote 2: votedFor is null or the candidate, and its log is at least as up-to-date."""
     single = Single(log=[1, 2], term=4, vote=voted_for)
     sent = single.receive("n2", RequestVote(Index(last_index), Term(last_term)), term=4)
     assert votes(sent) == [granted]
 
 
-def test_the_vote_request_describes_the_candidates_log() -> None:
+def test_vote_request_carries_candidates_last_index_and_term() -> None:
     """5.4.1: the RPC includes information about the candidate's log."""
     sent = Single(log=[1, 1, 3]).stand()
     assert set(messages(sent, RequestVote)) == {RequestVote(Index(3), Term(3))}
@@ -88,7 +90,7 @@ def test_the_vote_request_describes_the_candidates_log() -> None:
         ([1, 2], {"n2": 1, "n3": 3}, 3),
     ],
 )
-def test_only_entries_of_the_current_term_are_committed_by_counting(
+def test_only_current_term_entries_are_committed_by_counting_replicas(
     log: list[int], acks: dict[str, int], commit: int
 ) -> None:
     """5.4.2: Raft never commits log entries from previous terms by counting replicas."""
@@ -99,7 +101,7 @@ def test_only_entries_of_the_current_term_are_committed_by_counting(
     assert single.node.commit_index == commit
 
 
-def test_committing_an_entry_commits_all_before_it() -> None:
+def test_committing_entry_also_commits_all_earlier_entries() -> None:
     """5.3/5.4.2: once an entry from the current term has been committed, all prior entries are, in order."""
     single = Single(log=[1, 2, 2])
     single.lead()
@@ -107,7 +109,7 @@ def test_committing_an_entry_commits_all_before_it() -> None:
     assert [(each.index, each.term) for each in single.applied] == [(1, 1), (2, 2), (3, 2), (4, 3)]
 
 
-def test_a_leader_opens_its_term_with_a_no_op() -> None:
+def test_new_leader_starts_term_with_no_op_entry() -> None:
     """Section 8: each leader commits a blank no-op entry at the start of its term."""
     single = Single(log=[1, 1])
     sent = single.lead()
@@ -128,7 +130,7 @@ def figure_8(*, s3_logs: list[int]) -> Cluster:
     return Cluster(logs, logs=logs, limits=RaftLimits(max_append_bytes=1))
 
 
-def test_figure_8_an_old_entry_on_a_majority_can_still_be_overwritten() -> None:
+def test_figure_8_old_term_entry_on_majority_can_be_overwritten() -> None:
     """(c) to (d): index 2 of term 2 is on three of five and not committed; s5 may replace it."""
     cluster = figure_8(s3_logs=[1, 2])
     for server in cluster.servers.values():
@@ -145,7 +147,7 @@ def test_figure_8_an_old_entry_on_a_majority_can_still_be_overwritten() -> None:
     assert cluster.checks.committed[1].term == 3
 
 
-def test_figure_8_an_entry_of_its_own_term_makes_it_safe() -> None:
+def test_figure_8_old_term_entry_survives_once_current_term_entry_commits() -> None:
     """(e): if s1 replicates an entry of its current term on a majority, s5 cannot win an election."""
     cluster = figure_8(s3_logs=[1])
     cluster.isolate("n5")
@@ -167,7 +169,7 @@ def test_figure_8_an_entry_of_its_own_term_makes_it_safe() -> None:
     assert [each.term for each in cluster.servers["n5"].disk.entries][:2] == [1, 2]
 
 
-def test_an_elected_leader_overwrites_uncommitted_entries_of_later_terms() -> None:
+def test_leader_overwrites_uncommitted_entries_with_higher_term_than_its_last_entry() -> None:
     """A leader whose log misses an uncommitted tail of a higher term may win by the votes of others."""
     logs = {"n1": entries(1), "n2": entries(1), "n3": entries(2, 2)}
     cluster = Cluster(logs, logs=logs, hard_states=dict.fromkeys(logs, HardState(Term(2), None)))

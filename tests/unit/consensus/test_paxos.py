@@ -1,4 +1,4 @@
-"""Elections with Paxos: a log that a voter sent long ago."""
+"""Tests for delayed promises in Paxos elections."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from raftkv.consensus.types import HardState, Index, NodeId, RaftLimits, Term
 from tests.support.consensus.harness import Cluster, entries
 
 
-def test_a_late_log_replaces_nothing_that_others_count_on() -> None:
-    """n3 stood in term 4. n2's promise, with an obsolete log whose last term is later than n3's, comes when
-    n1 leads term 5 and n3 has acknowledged entry 2@2 to it.
+def test_late_promise_does_not_overwrite_acknowledged_or_committed_entry() -> None:
+    """n3 campaigned in term 4, and n2's promise has an obsolete log with a higher last term.
+
+    The promise arrives when n1 leads term 5, and n3 has acknowledged entry 2@2 to it.
     """
     logs = {name: entries(1, 2) for name in ("n1", "n4", "n5")} | {"n2": entries(1, 3), "n3": entries(1)}
     names = sorted(logs)
@@ -30,7 +31,7 @@ def test_a_late_log_replaces_nothing_that_others_count_on() -> None:
     cluster.receive(late)
     assert node.log.last_term == 2
 
-    # n3 hears that 2@2 is committed, but gets nothing of n1's term. Then somebody stands for the next one.
+    # n3 learns that 2@2 is committed, but gets no entry of n1's term. Then an election for term 6 starts.
     cluster.cut("n1", "n3")
     cluster.settle()
     cluster.links.clear()

@@ -1,4 +1,4 @@
-"""A new member under the id of a former one: the lists that its log begins with mean the other."""
+"""Tests for a new member that reuses an id: the early memberships in its log refer to its predecessor."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ OTHER = NodeId("n2")
 
 
 def after_a_timeout(directory: str, *voters: NodeId) -> ConsensusNode:
-    """n1 with this data directory. Its log has a list of ``voters``, all with the directory "old"."""
+    """Return n1 after an election timeout. Its log lists ``voters``, all with the directory id "old"."""
     runs = tuple((voter, Incarnation("old", 1, "first")) for voter in voters)
     entry = Entry(
         Index(1), Term(1), EntryKind.CONFIG, 0, encode_membership(Membership(voters, incarnations=runs))
@@ -36,12 +36,12 @@ def after_a_timeout(directory: str, *voters: NodeId) -> ConsensusNode:
     return node
 
 
-def test_the_successor_of_an_initial_member_does_not_lead_alone() -> None:
-    """It would, while it catches up, and overwrite what the others have committed since."""
+def test_node_reusing_id_of_sole_initial_voter_does_not_elect_itself() -> None:
+    """Otherwise it would lead while catching up, and overwrite committed entries."""
     assert isinstance(after_a_timeout("old", ME).role, Leader)
     assert isinstance(after_a_timeout("new", ME).role, Follower)
 
 
 @pytest.mark.parametrize(("directory", "role"), [("old", PreCandidate), ("new", Follower)])
-def test_nor_does_it_ask_for_votes(directory: str, role: type) -> None:
+def test_node_reusing_voter_id_with_new_directory_does_not_start_election(directory: str, role: type) -> None:
     assert isinstance(after_a_timeout(directory, ME, OTHER).role, role)

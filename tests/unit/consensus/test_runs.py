@@ -1,4 +1,4 @@
-"""Which starts of a node are the member's, and how a start is registered."""
+"""Tests for incarnations: conflict detection, and registration in the membership."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ SEVENTH = Incarnation("disk", 7, "g")
 @pytest.mark.parametrize(
     ("claimed", "earlier", "why"),
     [
-        (Incarnation("disk", 7, "g"), {}, ""),  # the same start
-        (Incarnation("disk", 8, "h"), {}, ""),  # it remembers nothing: nothing speaks against it
+        (Incarnation("disk", 7, "g"), {}, ""),  # the same incarnation
+        (Incarnation("disk", 8, "h"), {}, ""),  # no history, so no evidence of a conflict
         (Incarnation("disk", 8, "h"), {5: "e", 7: "g"}, ""),
-        (Incarnation("disk", 99, "z"), {60: "y"}, ""),  # it remembers only later starts
+        (Incarnation("disk", 99, "z"), {60: "y"}, ""),  # its history has only later incarnations
         (Incarnation("other", 9, "h"), {}, "another data directory"),
         (Incarnation("disk", 6, "f"), {}, "older copy"),
         (
@@ -51,31 +51,37 @@ SEVENTH = Incarnation("disk", 7, "g")
         (Incarnation("disk", 9, "z"), {5: "e", 8: "y"}, "doesn't include start 7"),
     ],
 )
-def test_what_speaks_against_a_start(claimed: Incarnation, earlier: dict[int, str], why: str) -> None:
-    found = find_incarnation_conflict(SEVENTH, claimed, earlier)
-    assert why in found
-    assert bool(found) == bool(why)
+def test_incarnation_conflicts_only_for_different_or_copied_data_directory(
+    claimed: Incarnation, earlier: dict[int, str], why: str
+) -> None:
+    conflict = find_incarnation_conflict(SEVENTH, claimed, earlier)
+    assert why in conflict
+    assert bool(conflict) == bool(why)
 
 
-def test_an_initial_member_of_which_no_start_is_registered_may_come_with_any() -> None:
+def test_unregistered_initial_member_may_claim_any_incarnation_of_its_directory() -> None:
     assert find_incarnation_conflict(Incarnation("disk", 0, ""), Incarnation("disk", 3, "c"), {1: "a"}) == ""
     assert find_incarnation_conflict(Incarnation("disk", 0, ""), Incarnation("other", 3, "c")) != ""
 
 
-def test_an_older_copy_is_rejected_however_often_it_is_started() -> None:
-    """It is, by whatever restarts programs that exit. Its log ends with start 5; 7 was the member's last."""
-    runs = {5: "e"}
+def test_older_directory_copy_still_conflicts_after_many_restarts() -> None:
+    """A supervisor keeps restarting the copy. Its log ends at incarnation 5; the member's last was 7."""
+    history = {5: "e"}
     for number in range(6, 3 * MAX_INCARNATIONS):
-        runs = prune_incarnations({**runs, number: f"copy-{number}"}, 5)
-        assert find_incarnation_conflict(SEVENTH, Incarnation("disk", number, runs[number]), runs), number
-    assert len(runs) == MAX_INCARNATIONS
+        history = prune_incarnations({**history, number: f"copy-{number}"}, 5)
+        assert find_incarnation_conflict(SEVENTH, Incarnation("disk", number, history[number]), history), (
+            number
+        )
+    assert len(history) == MAX_INCARNATIONS
 
 
-def test_a_member_that_starts_often_without_a_leader_may_come_back() -> None:
-    runs = {number: str(number) for number in range(1, 8)} | {7: "g"}
+def test_member_has_no_conflict_after_many_unregistered_restarts() -> None:
+    history = {number: str(number) for number in range(1, 8)} | {7: "g"}
     for number in range(8, 3 * MAX_INCARNATIONS):
-        runs = prune_incarnations({**runs, number: str(number)}, 6)  # its log lacks the last registration
-        assert find_incarnation_conflict(SEVENTH, Incarnation("disk", number, str(number)), runs) == ""
+        history = prune_incarnations(
+            {**history, number: str(number)}, 6
+        )  # its log lacks the last registration
+        assert find_incarnation_conflict(SEVENTH, Incarnation("disk", number, str(number)), history) == ""
 
 
 MEMBERS = Membership(
@@ -86,11 +92,11 @@ MEMBERS = Membership(
 )
 
 
-def test_runs_and_cluster_ids_are_written_with_the_members() -> None:
+def test_membership_encoding_preserves_incarnations_and_cluster_ids() -> None:
     assert decode_membership(encode_membership(MEMBERS)) == MEMBERS
 
 
-def test_a_start_is_registered_with_its_address() -> None:
+def test_registration_updates_members_incarnation_and_address() -> None:
     after = apply_change(MEMBERS, RegisterIncarnation(N2, "b:2", Incarnation("disk", 8, "h")))
     assert (after.get_incarnation(N2), after.get_address(N2), after.get_incarnation(N1)) == (
         Incarnation("disk", 8, "h"),
@@ -103,12 +109,12 @@ def test_a_start_is_registered_with_its_address() -> None:
 @pytest.mark.parametrize(
     "run", [Incarnation("other", 8, "h"), Incarnation("disk", 6, "f"), Incarnation("disk", 7, "x")]
 )
-def test_a_start_that_is_not_the_member_s_is_not_registered(run: Incarnation) -> None:
+def test_registering_conflicting_incarnation_is_rejected(run: Incarnation) -> None:
     with pytest.raises(ChangeRejectedError, match="n2 can't be registered"):
         apply_change(MEMBERS, RegisterIncarnation(N2, "b:1", run))
 
 
-def test_who_is_removed_may_come_back_from_another_directory() -> None:
+def test_removed_member_may_rejoin_with_another_data_directory() -> None:
     without = apply_change(MEMBERS, RemoveMember(N2))
     assert without.get_incarnation(N2) is None
     assert enter_joint(MEMBERS, without).get_incarnation(N2) == SEVENTH, (
@@ -120,7 +126,7 @@ def test_who_is_removed_may_come_back_from_another_directory() -> None:
     ).get_incarnation(N2) == Incarnation("new disk", 1, "a")
 
 
-def test_changes_keep_what_they_are_not_about() -> None:
+def test_adding_and_promoting_learner_preserves_incarnations_and_cluster_ids() -> None:
     added = apply_change(MEMBERS, AddLearner(N4, "d:1"))
     for after in (added, enter_joint(added, apply_change(added, PromoteLearner(N4)))):
         assert (after.incarnations, after.cluster_ids) == (MEMBERS.incarnations, MEMBERS.cluster_ids)

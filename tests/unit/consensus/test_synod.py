@@ -1,6 +1,6 @@
-"""Single-decree Paxos: two proposers and three acceptors, in every order in which messages may arrive.
+"""Tests for single-decree Paxos with two proposers and three acceptors, in every message order.
 
-Each message may also arrive never, or after all others: a state that doesn't go on is a state, too.
+Intermediate states are checked too, which covers lost messages.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Answers = frozenset[tuple[str, AcceptedProposal[str] | None]]
 class State:
     acceptors: tuple[tuple[int, AcceptedProposal[str] | None], ...] = ((0, None),) * len(ACCEPTORS)
     promises: tuple[Answers, ...] = (frozenset(),) * len(VALUES)  # by proposer
-    proposals: frozenset[AcceptedProposal[str]] = frozenset()  # asked for in phase 2
+    proposals: frozenset[AcceptedProposal[str]] = frozenset()  # sent in phase 2
     accepts: frozenset[tuple[str, AcceptedProposal[str]]] = frozenset()
 
     def acceptor(self, number: int) -> Acceptor[str]:
@@ -37,7 +37,7 @@ class State:
 
 
 def following(state: State) -> Iterator[State]:
-    """After each message that may arrive next."""
+    """Yield the state after each message that may arrive next."""
     for proposer, ballot in enumerate(VALUES):
         for number, name in enumerate(ACCEPTORS):
             acceptor = state.acceptor(number)
@@ -59,8 +59,8 @@ def following(state: State) -> Iterator[State]:
 
 
 def outcomes() -> set[frozenset[str]]:
-    """Which values were chosen, in all runs."""
-    found = set()
+    """Return the sets of chosen values of all reachable states."""
+    chosen_sets = set()
     seen = {State()}
     waiting = [State()]
     while waiting:
@@ -72,15 +72,15 @@ def outcomes() -> set[frozenset[str]]:
                 if accepted == proposal:
                     learner.record_acceptance(name, accepted)
             values.add(learner.find_chosen_value([ACCEPTORS]))
-        found.add(frozenset(value for value in values if value is not None))
+        chosen_sets.add(frozenset(value for value in values if value is not None))
         for after in following(state):
             if after not in seen:
                 seen.add(after)
                 waiting.append(after)
-    return found
+    return chosen_sets
 
 
-def test_one_value_is_chosen_in_every_order() -> None:
+def test_at_most_one_value_is_chosen_in_any_message_order() -> None:
     assert outcomes() == {frozenset(), frozenset("x"), frozenset("y")}
 
 
@@ -104,14 +104,14 @@ def _always_accepts(acceptor: Acceptor[str], ballot: int, value: str) -> bool:
     ],
     ids=["a proposer insists on its value", "a promise is taken back", "an acceptor breaks its promise"],
 )
-def test_two_values_are_chosen_without(
+def test_breaking_paxos_rule_allows_two_values_to_be_chosen(
     monkeypatch: pytest.MonkeyPatch, owner: object, name: str, broken: Callable[..., object]
 ) -> None:
     monkeypatch.setattr(owner, name, broken)
     assert frozenset("xy") in outcomes()
 
 
-def test_a_value_needs_a_majority_of_each_group() -> None:
+def test_chosen_value_needs_majority_of_each_group_in_same_ballot() -> None:
     learner = PaxosLearner[str]()
     accepted = AcceptedProposal(3, "x")
     for name in ("a", "b"):

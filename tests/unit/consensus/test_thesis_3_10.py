@@ -1,4 +1,4 @@
-"""Raft thesis, section 3.10: leadership transfer. For whole clusters, see tests/unit/scripts/transfer."""
+"""Tests for leadership transfer (Raft thesis 3.10). See also tests/unit/scripts/transfer."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ TIMEOUT_MS = RaftTiming().election_timeout_min_ms
 
 
 def leading(size: int = 3, *, up_to_date: tuple[str, ...] = ("n2", "n3")) -> Single:
-    """n1 leads; its no-op is committed, and on these nodes' disks."""
+    """Return n1 as the leader, with its no-op acknowledged by the ``up_to_date`` peers."""
     single = Single(size)
     single.lead()
     for peer in up_to_date:
@@ -43,19 +43,19 @@ def transfer(single: Single, target: NodeId | None) -> list[Envelope]:
 
 
 def told(sent: list[Envelope]) -> list[str]:
-    return [each.receiver for each in sent if isinstance(each.message, TimeoutNow)]
+    return [envelope.receiver for envelope in sent if isinstance(envelope.message, TimeoutNow)]
 
 
 # -- the leader --------------------------------------------------------------------------------------------
 
 
-def test_an_up_to_date_target_is_told_at_once() -> None:
+def test_up_to_date_target_gets_timeout_now_immediately() -> None:
     single = leading()
     assert told(transfer(single, N2)) == ["n2"]
     assert single.node.transfer_target == N2
 
 
-def test_the_target_is_told_once_its_disk_has_the_whole_log() -> None:
+def test_target_gets_timeout_now_only_after_acknowledging_whole_log() -> None:
     """2. The prior leader fully updates the target server's log to match its own log."""
     single = leading()
     single.node.propose([b"a", b"b"])
@@ -66,7 +66,7 @@ def test_the_target_is_told_once_its_disk_has_the_whole_log() -> None:
     assert told(single.end_turn()) == []
 
 
-def test_it_is_told_again_with_each_heartbeat() -> None:
+def test_timeout_now_is_resent_after_heartbeat_interval() -> None:
     """The message may be lost."""
     single = leading()
     assert told(transfer(single, N2)) == ["n2"]
@@ -74,7 +74,7 @@ def test_it_is_told_again_with_each_heartbeat() -> None:
     assert told(single.wait(1)) == ["n2"]
 
 
-def test_proposals_wait_during_a_transfer() -> None:
+def test_leader_accepts_no_proposals_during_transfer() -> None:
     """1. The prior leader stops accepting new client requests."""
     single = leading(up_to_date=("n3",))
     transfer(single, N2)
@@ -85,7 +85,7 @@ def test_proposals_wait_during_a_transfer() -> None:
     assert single.node.transfer_target == N2
 
 
-def test_reads_continue_during_a_transfer() -> None:
+def test_leader_grants_reads_during_transfer() -> None:
     """Their rounds prove that nobody else leads yet."""
     single = leading(up_to_date=("n3",))
     transfer(single, N2)
@@ -94,7 +94,7 @@ def test_reads_continue_during_a_transfer() -> None:
     assert messages(sent, ReadIndexReply, "n3") == [ReadIndexReply(7, Index(1))]
 
 
-def test_after_an_election_timeout_the_leader_goes_on() -> None:
+def test_transfer_is_aborted_after_election_timeout() -> None:
     """If ... the leadership transfer does not complete after about an election timeout, it aborts."""
     single = leading(up_to_date=("n3",))
     transfer(single, N2)
@@ -111,7 +111,7 @@ def test_after_an_election_timeout_the_leader_goes_on() -> None:
     assert told(single.acknowledge("n2", 2)) == []
 
 
-def test_the_same_target_again_gains_no_time() -> None:
+def test_repeated_transfer_to_same_target_does_not_extend_deadline() -> None:
     single = leading(up_to_date=("n3",))
     transfer(single, N2)
     single.wait(200)
@@ -122,7 +122,7 @@ def test_the_same_target_again_gains_no_time() -> None:
     assert single.node.transfer_target is None
 
 
-def test_another_target_replaces_the_first() -> None:
+def test_transfer_to_another_target_replaces_pending_transfer() -> None:
     single = leading(up_to_date=("n3",))
     transfer(single, N2)
     single.wait(200)
@@ -132,7 +132,7 @@ def test_another_target_replaces_the_first() -> None:
     assert single.node.transfer_target == N3
 
 
-def test_to_itself_is_done_and_ends_what_is_under_way() -> None:
+def test_transfer_to_leader_itself_cancels_pending_transfer() -> None:
     single = leading(up_to_date=("n3",))
     transfer(single, N2)
     transfer(single, NodeId("n1"))
@@ -141,14 +141,14 @@ def test_to_itself_is_done_and_ends_what_is_under_way() -> None:
 
 
 @pytest.mark.parametrize("target", ["n9", ""])
-def test_who_is_no_member_is_refused(target: str) -> None:
+def test_transfer_to_non_member_is_rejected(target: str) -> None:
     single = leading()
     assert single.node.transfer_leadership(NodeId(target))
     single.receive("n3", TransferLeadership(NodeId(target)))
     assert single.node.transfer_target is None
 
 
-def test_a_lost_link_to_the_target_ends_it() -> None:
+def test_lost_connection_to_target_aborts_transfer() -> None:
     single = leading(up_to_date=("n3",))
     transfer(single, N2)
     single.node.on_peer_lost(N3)
@@ -157,7 +157,7 @@ def test_a_lost_link_to_the_target_ends_it() -> None:
     assert single.node.transfer_target is None
 
 
-def test_a_leader_that_steps_down_forgets_it() -> None:
+def test_leader_clears_transfer_target_when_stepping_down() -> None:
     single = leading()
     transfer(single, N2)
     single.receive("n2", RequestVote(Index(1), Term(1), transfer=True), term=2)
@@ -165,7 +165,7 @@ def test_a_leader_that_steps_down_forgets_it() -> None:
     assert single.node.transfer_leadership(N3)
 
 
-def test_the_fittest_has_a_working_link_then_the_most_of_the_log() -> None:
+def test_default_target_is_connected_follower_with_longest_log() -> None:
     single = leading(5, up_to_date=("n2", "n3", "n4", "n5"))
     single.node.propose([b"a"])
     single.end_turn()
@@ -180,7 +180,7 @@ def test_the_fittest_has_a_working_link_then_the_most_of_the_log() -> None:
     assert single.node.transfer_target == "n5"
 
 
-def test_without_a_fit_follower_nothing_begins() -> None:
+def test_transfer_without_target_needs_recently_responsive_follower() -> None:
     alone = Single(1)
     alone.time_out()
     assert alone.node.transfer_leadership(None)
@@ -196,7 +196,7 @@ def test_without_a_fit_follower_nothing_begins() -> None:
 # -- the others --------------------------------------------------------------------------------------------
 
 
-def test_a_follower_forwards_the_request() -> None:
+def test_follower_forwards_transfer_request_to_leader() -> None:
     single = Single()
     assert single.node.transfer_leadership(N2)
     single.receive("n2", append(0, 0), term=1)
@@ -204,7 +204,7 @@ def test_a_follower_forwards_the_request() -> None:
     assert (sent.receiver, sent.message) == ("n2", TransferLeadership(N3))
 
 
-def test_the_leader_obeys_a_followers_request() -> None:
+def test_only_leader_acts_on_forwarded_transfer_request() -> None:
     single = leading()
     assert told(single.receive("n3", TransferLeadership(N2))) == ["n2"]
     follower = Single()
@@ -212,8 +212,8 @@ def test_the_leader_obeys_a_followers_request() -> None:
     assert follower.receive("n3", TransferLeadership(N2), term=1) == []
 
 
-def test_the_target_stands_at_once_and_voters_that_hear_the_leader_follow_it() -> None:
-    """3. The target stands without waiting; its request says that it belongs to a transfer (4.2.3)."""
+def test_transfer_election_skips_pre_vote_and_overrides_leader_stickiness() -> None:
+    """3. The target campaigns immediately, and flags its vote request as a transfer (4.2.3)."""
     single = Single()
     single.receive("n2", append(0, 0), term=1)
     sent = single.receive("n2", TimeoutNow(), term=1)
@@ -228,7 +228,7 @@ def test_the_target_stands_at_once_and_voters_that_hear_the_leader_follow_it() -
     assert votes([vote]) == [True]
 
 
-def test_a_transfer_grants_no_pre_vote() -> None:
+def test_pre_vote_does_not_raise_term_of_follower_with_live_leader() -> None:
     voter = Single()
     voter.receive("n2", append(0, 0), term=1)
     (reply,) = voter.receive("n3", PreVote(Term(2), Index(0), Term(0)), term=1)
@@ -236,7 +236,7 @@ def test_a_transfer_grants_no_pre_vote() -> None:
     assert voter.node.current_term == 1
 
 
-def test_the_leader_itself_follows_whom_it_told() -> None:
+def test_leader_votes_for_transfer_target_and_steps_down() -> None:
     single = leading()
     transfer(single, N2)
     sent = single.receive("n2", RequestVote(Index(1), Term(1), transfer=True), term=2)
@@ -244,7 +244,7 @@ def test_the_leader_itself_follows_whom_it_told() -> None:
     assert isinstance(single.node.role, Follower)
 
 
-def test_a_transfer_target_needs_a_log_and_an_unspent_vote_as_any_other() -> None:
+def test_transfer_vote_is_denied_for_stale_log_or_if_already_cast() -> None:
     single = leading()
     single.node.propose([b"a"])
     single.end_turn()
@@ -255,7 +255,7 @@ def test_a_transfer_target_needs_a_log_and_an_unspent_vote_as_any_other() -> Non
     assert votes(sent) == [False]
 
 
-def test_its_own_vote_is_durable_before_it_asks_or_counts() -> None:
+def test_target_persists_own_vote_before_requesting_or_counting_votes() -> None:
     single = Single(instant_disk=False)
     single.receive("n2", append(0, 0), term=1)
     single.write_done()
@@ -266,7 +266,7 @@ def test_its_own_vote_is_durable_before_it_asks_or_counts() -> None:
     assert single.node.role.votes == {"n1": True}
 
 
-def test_a_transfer_is_for_one_election() -> None:
+def test_election_after_failed_transfer_uses_pre_vote_and_no_transfer_flag() -> None:
     single = Single()
     single.receive("n2", append(0, 0), term=1)
     single.receive("n2", TimeoutNow(), term=1)
@@ -276,8 +276,8 @@ def test_a_transfer_is_for_one_election() -> None:
     assert messages(sent, RequestVote) == [RequestVote(Index(0), Term(0))] * 2
 
 
-def test_a_node_in_a_fast_election_may_be_the_target_too() -> None:
-    """Its link to the leader broke just when the message had come through."""
+def test_pre_candidate_becomes_candidate_on_timeout_now() -> None:
+    """The connection to the leader broke just after the message arrived."""
     single = Single(5)
     single.receive("n2", append(0, 0), term=1)
     single.node.on_peer_lost(N2)
@@ -287,17 +287,17 @@ def test_a_node_in_a_fast_election_may_be_the_target_too() -> None:
     assert isinstance(single.node.role, Candidate)
 
 
-def test_timeout_now_of_an_older_term_is_ignored() -> None:
+def test_timeout_now_from_older_term_is_ignored() -> None:
     single = Single(term=3)
     assert single.receive("n2", TimeoutNow(), term=2) == []
     single.receive("n2", append(0, 0), term=3)
     single.receive("n2", TimeoutNow(), term=3)
-    assert single.receive("n2", TimeoutNow(), term=3) == []  # a copy: the node stands in the next already
+    assert single.receive("n2", TimeoutNow(), term=3) == []  # a duplicate, whose term is now stale
     assert single.node.current_term == 4
 
 
-def test_who_is_no_voter_does_not_stand() -> None:
-    """TestTransferNonMember: one that isn't a member, or no more, has nothing to win."""
+def test_non_voter_ignores_timeout_now() -> None:
+    """TestTransferNonMember."""
     node = ConsensusNode(
         NodeId("n9"), Membership.from_voters("n1", "n2", "n3"), uniform=lambda low, high: low, now_ms=0.0
     )
@@ -307,7 +307,7 @@ def test_who_is_no_voter_does_not_stand() -> None:
     assert node.take_ready().messages_after_persist == ()
 
 
-def test_a_leader_ignores_it() -> None:
+def test_leader_ignores_timeout_now() -> None:
     single = leading()
     assert told(single.receive("n2", TimeoutNow())) == []
     assert isinstance(single.node.role, Leader)
@@ -318,8 +318,8 @@ def test_a_leader_ignores_it() -> None:
 
 
 @pytest.mark.parametrize("size", [2, 3, 5])
-def test_there_and_back(size: int) -> None:
-    """TestLeaderTransferBack: leadership goes round, with an entry between any two."""
+def test_transferring_leadership_through_all_nodes_keeps_every_entry(size: int) -> None:
+    """TestLeaderTransferBack."""
     names = [f"n{i}" for i in range(1, size + 1)]
     cluster = Cluster(names)
     cluster.elect("n1")
@@ -335,8 +335,8 @@ def test_there_and_back(size: int) -> None:
     assert [each.data for each in logs.pop() if each.data] == [name.encode() for name in names]
 
 
-def test_a_follower_that_must_be_brought_up_to_date_first() -> None:
-    """TestLeaderTransferToSlowFollower: it was cut off for a while, and has to be probed."""
+def test_transfer_to_lagging_follower_succeeds_within_election_timeout() -> None:
+    """TestLeaderTransferToSlowFollower: the target was partitioned, and has to be probed."""
     cluster = Cluster(["n1", "n2", "n3"])
     cluster.elect("n1")
     cluster.isolate("n3")
@@ -349,7 +349,7 @@ def test_a_follower_that_must_be_brought_up_to_date_first() -> None:
     assert cluster.node("n3").log.last_term == 2
 
 
-def test_a_higher_term_ends_it() -> None:
+def test_higher_term_aborts_transfer() -> None:
     """TestLeaderTransferReceiveHigherTermVote."""
     single = leading(up_to_date=("n3",))
     transfer(single, N2)
@@ -358,7 +358,7 @@ def test_a_higher_term_ends_it() -> None:
     assert single.node.leader is None
 
 
-def test_what_is_appended_before_reaches_the_target() -> None:
+def test_entry_proposed_before_transfer_is_sent_to_target() -> None:
     single = leading()
     assert single.node.propose([b"a"])
     sent = transfer(single, N2)
@@ -366,7 +366,7 @@ def test_what_is_appended_before_reaches_the_target() -> None:
     assert told(single.receive("n2", AppendEntriesReply(Index(2)))) == ["n2"]
 
 
-def test_it_stays_a_leader_meanwhile() -> None:
+def test_leader_keeps_sending_heartbeats_during_transfer() -> None:
     single = leading(up_to_date=("n3",))
     transfer(single, N2)
     sent = single.wait(50)

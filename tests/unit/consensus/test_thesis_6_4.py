@@ -1,4 +1,4 @@
-"""Raft thesis, section 6.4: read-only queries by ReadIndex."""
+"""Tests for read-only queries with ReadIndex (Raft thesis 6.4)."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ def leading(size: int = 3) -> Single:
 
 
 def reads(single: Single) -> list[ReadGrant]:
-    """What the last turn granted."""
+    """Return the read grants of the last turn."""
     return list(single.ready.read_grants)
 
 
 def ask(single: Single, read_id: int) -> int:
-    """Register a read; returns the number of the round that was begun for it (0: none)."""
+    """Request a read, and return the number of the heartbeat round that it started, or 0."""
     assert single.node.request_read_index(read_id)
     rounds = {m.round for m in messages(single.end_turn(), Heartbeat) if isinstance(m, Heartbeat)}
     return max(rounds, default=0)
 
 
 @pytest.mark.parametrize(("size", "answers"), [(1, 0), (2, 1), (3, 1), (4, 2), (5, 2), (7, 3)])
-def test_a_majority_must_confirm_after_the_read_arrived(size: int, answers: int) -> None:
+def test_read_is_granted_once_majority_acknowledges_new_heartbeat_round(size: int, answers: int) -> None:
     """The leader issues a new round of heartbeats and waits for acknowledgments from a majority."""
     single = leading(size) if size > 1 else Single(1)
     if size == 1:
@@ -45,8 +45,8 @@ def test_a_majority_must_confirm_after_the_read_arrived(size: int, answers: int)
     assert reads(single) == [ReadGrant(7, Index(1))]
 
 
-def test_answers_to_an_earlier_round_confirm_nothing() -> None:
-    """R3: late or repeated answers to what was sent before the read arrived."""
+def test_replies_to_earlier_heartbeat_round_do_not_confirm_read() -> None:
+    """R3: late or duplicate replies to heartbeats that were sent before the read arrived."""
     single = leading()
     single.wait(50)
     number = ask(single, 7)
@@ -58,7 +58,7 @@ def test_answers_to_an_earlier_round_confirm_nothing() -> None:
     assert reads(single) == [ReadGrant(7, Index(1))]
 
 
-def test_a_round_serves_only_the_reads_that_came_before_it() -> None:
+def test_heartbeat_round_confirms_only_reads_requested_before_its_start() -> None:
     single = leading()
     first = ask(single, 1)
     assert ask(single, 2) == 0, "one round at a time"
@@ -73,7 +73,7 @@ def test_a_round_serves_only_the_reads_that_came_before_it() -> None:
     assert reads(single) == [ReadGrant(2, Index(1)), ReadGrant(3, Index(1))]
 
 
-def test_the_read_index_is_the_commit_index_when_the_round_began() -> None:
+def test_read_index_is_commit_index_at_start_of_heartbeat_round() -> None:
     """It saves its current commit index in readIndex, the lower bound of the state the query runs against."""
     single = leading()
     single.node.propose([b"a"])
@@ -83,7 +83,7 @@ def test_the_read_index_is_the_commit_index_when_the_round_began() -> None:
     assert reads(single) == [ReadGrant(7, Index(1))]
 
 
-def test_a_new_leader_waits_for_its_no_op() -> None:
+def test_new_leader_grants_reads_only_after_its_no_op_commits() -> None:
     """If the leader has not yet marked an entry from its current term committed, it waits until it has."""
     single = Single(log=[1, 1])
     single.lead()
@@ -97,7 +97,7 @@ def test_a_new_leader_waits_for_its_no_op() -> None:
     assert reads(single) == [ReadGrant(7, Index(3))]
 
 
-def test_a_leader_that_steps_down_forgets_its_reads() -> None:
+def test_leader_drops_pending_reads_when_stepping_down() -> None:
     single = leading()
     number = ask(single, 7)
     single.receive("n3", HeartbeatReply(0), term=9)
@@ -105,7 +105,7 @@ def test_a_leader_that_steps_down_forgets_its_reads() -> None:
     assert reads(single) == []
 
 
-def test_confirmed_reads_are_freed() -> None:
+def test_confirmed_read_is_dequeued_and_not_granted_again() -> None:
     single = leading()
     number = ask(single, 7)
     single.receive("n2", HeartbeatReply(number))
@@ -115,7 +115,7 @@ def test_confirmed_reads_are_freed() -> None:
     assert reads(single) == []
 
 
-def test_followers_ask_the_leader() -> None:
+def test_follower_obtains_read_index_from_leader() -> None:
     """Followers can serve reads: they ask the leader for a readIndex, and wait until they have applied it."""
     single = leading()
     sent = single.receive("n3", ReadIndex(55))
@@ -130,20 +130,20 @@ def test_followers_ask_the_leader() -> None:
     assert reads(follower) == [ReadGrant(9, Index(4))]
 
 
-def test_a_follower_answers_a_round_once() -> None:
+def test_follower_replies_to_each_heartbeat_round_once() -> None:
     single = Single()
     for number, answered in [(1, True), (1, False), (2, True), (1, False)]:
         sent = single.receive("n2", Heartbeat(Index(0), Index(0), number), term=1)
         assert bool(sent) is answered
 
 
-def test_waiting_reads_are_bounded() -> None:
+def test_reads_beyond_max_waiting_reads_are_rejected() -> None:
     single = Single(limits=RaftLimits(max_waiting_reads=2))
     single.lead()
     assert [single.node.request_read_index(i) for i in range(3)] == [True, True, False]
 
 
-def test_a_minority_leader_grants_nothing() -> None:
+def test_leader_in_minority_grants_no_reads_and_steps_down() -> None:
     cluster = Cluster([f"n{i}" for i in range(1, 6)])
     cluster.elect("n1")
     for name in ("n3", "n4", "n5"):

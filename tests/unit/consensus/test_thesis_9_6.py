@@ -1,4 +1,4 @@
-"""Raft thesis: PreVote (9.6), CheckQuorum (6.2), leader stickiness (4.2.3); our fast election."""
+"""Tests for PreVote (Raft thesis 9.6), CheckQuorum (6.2), leader stickiness (4.2.3) and fast elections."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ def hearing(single: Single, leader: str = "n2") -> Single:
     return single
 
 
-def test_a_pre_vote_changes_nobodys_term_or_vote() -> None:
+def test_pre_vote_changes_no_persistent_state_of_sender_or_receiver() -> None:
     """9.6: a candidate only increments its term if it first learns that a majority would vote for it."""
-    asker = Single(term=3)
-    sent = asker.time_out()
+    candidate = Single(term=3)
+    sent = candidate.time_out()
     assert {each.term for each in sent} == {3}
     assert messages(sent, PreVote, "n2") == [PreVote(Term(4), Index(0), Term(0))]
-    assert (asker.node.current_term, asker.ready.write) == (3, None)
+    assert (candidate.node.current_term, candidate.ready.write) == (3, None)
     voter = Single(term=3)
     voter.receive("n2", PreVote(Term(4), Index(0), Term(0)), term=3)
     assert (voter.node.current_term, voter.node.voted_for, voter.ready.write) == (3, None, None)
@@ -41,7 +41,7 @@ def test_a_pre_vote_changes_nobodys_term_or_vote() -> None:
         (7, 3, Candidate),
     ],
 )
-def test_a_majority_of_pre_votes_is_needed(size: int, granted: int, role: type) -> None:
+def test_election_starts_only_with_majority_of_pre_votes(size: int, granted: int, role: type) -> None:
     single = Single(size)
     single.time_out()
     for peer in single.peers[:granted]:
@@ -60,7 +60,7 @@ def test_a_majority_of_pre_votes_is_needed(size: int, granted: int, role: type) 
         (3, 9, 9, False),  # not beyond our term
     ],
 )
-def test_a_pre_vote_is_granted_like_a_vote(
+def test_pre_vote_requires_up_to_date_log_and_higher_term(
     next_term: int, last_index: int, last_term: int, granted: bool
 ) -> None:
     single = Single(log=[1, 2], term=3, vote="n3")
@@ -68,15 +68,14 @@ def test_a_pre_vote_is_granted_like_a_vote(
     assert messages(sent, PreVoteReply) == [PreVoteReply(Term(next_term), granted)]
 
 
-def test_pre_votes_may_be_granted_to_several() -> None:
+def test_pre_vote_may_be_granted_to_several_candidates() -> None:
     single = Single()
-    for asker in ("n2", "n3"):
-        sent = single.receive(asker, PreVote(Term(1), Index(0), Term(0)), term=0)
+    for candidate in ("n2", "n3"):
+        sent = single.receive(candidate, PreVote(Term(1), Index(0), Term(0)), term=0)
         assert messages(sent, PreVoteReply) == [PreVoteReply(Term(1), granted=True)]
 
 
-def test_stale_pre_vote_answers_are_not_counted() -> None:
-    """They name the term that they are about."""
+def test_pre_vote_reply_for_stale_term_is_not_counted() -> None:
     single = Single(term=3)
     single.time_out()
     single.receive("n2", PreVoteReply(Term(3), granted=True))
@@ -85,8 +84,7 @@ def test_stale_pre_vote_answers_are_not_counted() -> None:
     assert isinstance(single.node.role, Candidate)
 
 
-def test_a_pre_vote_is_no_vote() -> None:
-    """Late PreVote answers don't count in the election that follows."""
+def test_late_pre_vote_replies_do_not_count_as_votes() -> None:
     single = Single(5)
     single.stand()
     for peer in single.peers:
@@ -95,7 +93,7 @@ def test_a_pre_vote_is_no_vote() -> None:
     assert isinstance(single.node.role, Candidate)
 
 
-def test_a_grant_outlives_a_later_refusal_and_counts_once() -> None:
+def test_pre_vote_granted_then_rejected_then_granted_again_counts_once() -> None:
     single = Single(5)
     single.time_out()
     for granted in (True, False, True):
@@ -105,21 +103,21 @@ def test_a_grant_outlives_a_later_refusal_and_counts_once() -> None:
     assert isinstance(single.node.role, Candidate)
 
 
-def test_a_pre_candidate_behind_learns_the_term_from_a_refusal() -> None:
-    """E8: it must not ask about a past term for ever."""
+def test_pre_candidate_adopts_higher_term_from_rejection() -> None:
+    """E8: otherwise it would request pre-votes for a past term forever."""
     voter = Single(term=7)
-    (refusal,) = voter.receive("n2", PreVote(Term(4), Index(0), Term(0)), term=3)
-    assert refusal.term == 7
-    asker = Single(term=3)
-    asker.time_out()
-    asker.receive("n2", refusal.message, term=7)
-    assert asker.node.current_term == 7
-    assert isinstance(asker.node.role, Follower)
+    (rejection,) = voter.receive("n2", PreVote(Term(4), Index(0), Term(0)), term=3)
+    assert rejection.term == 7
+    candidate = Single(term=3)
+    candidate.time_out()
+    candidate.receive("n2", rejection.message, term=7)
+    assert candidate.node.current_term == 7
+    assert isinstance(candidate.node.role, Follower)
 
 
 @pytest.mark.parametrize(("after_ms", "refuses"), [(0, True), (299, True), (300, False)])
-def test_a_voter_that_heard_its_leader_lately_helps_nobody_to_depose_it(after_ms: int, refuses: bool) -> None:
-    """4.2.3: within the minimum election timeout it neither grants nor takes over the term."""
+def test_follower_with_recent_leader_contact_grants_no_pre_vote_or_vote(after_ms: int, refuses: bool) -> None:
+    """4.2.3: within the minimum election timeout, it neither votes nor adopts the term."""
     single = hearing(Single())
     single.node.tick(single.now_ms + after_ms)
     sent = single.receive("n3", PreVote(Term(2), Index(0), Term(0)), term=1)
@@ -129,14 +127,14 @@ def test_a_voter_that_heard_its_leader_lately_helps_nobody_to_depose_it(after_ms
     assert (single.node.current_term, single.node.voted_for) == ((1, None) if refuses else (2, "n3"))
 
 
-def test_a_leader_with_a_majority_is_not_deposed_by_a_vote_request() -> None:
+def test_leader_with_quorum_ignores_vote_request_with_higher_term() -> None:
     single = Single()
     single.lead()
     assert single.receive("n3", RequestVote(Index(9), Term(9)), term=8) == []
     assert single.node.current_term == 1
 
 
-def test_a_leader_without_a_majority_steps_down() -> None:
+def test_leader_without_replies_from_majority_steps_down() -> None:
     """6.2: a leader steps down if an election timeout elapses without a successful round of heartbeats."""
     for size, answering, leads in [(3, 0, False), (3, 1, True), (5, 1, False), (5, 2, True), (7, 2, False)]:
         single = Single(size)
@@ -151,7 +149,7 @@ def test_a_leader_without_a_majority_steps_down() -> None:
         assert single.node.propose([b"a"]) is leads
 
 
-def test_a_partitioned_node_does_not_disturb_when_it_comes_back() -> None:
+def test_partitioned_node_rejoins_without_changing_leader_or_term() -> None:
     """9.6: PreVote solves the issue of a partitioned server disrupting the cluster when it rejoins."""
     cluster = Cluster(["n1", "n2", "n3"])
     cluster.elect("n1")
@@ -168,8 +166,8 @@ def test_a_partitioned_node_does_not_disturb_when_it_comes_back() -> None:
 
 
 @pytest.mark.parametrize("seed", range(scaled(20)))
-def test_partial_connectivity_elects_no_second_leader(seed: int) -> None:
-    """E9: n1 and n3 don't hear each other, n2 hears both: no leader flip-flop."""
+def test_cut_link_between_leader_and_one_follower_keeps_leader_and_term(seed: int) -> None:
+    """E9: n2 still reaches both n1 and n3. Leadership must not flip-flop between them."""
     cluster = Cluster(["n1", "n2", "n3"], seed=seed)
     cluster.elect("n1")
     cluster.cut("n1", "n3")
@@ -180,8 +178,8 @@ def test_partial_connectivity_elects_no_second_leader(seed: int) -> None:
     assert cluster.node("n2").current_term == 1
 
 
-def test_quorum_loss_moves_the_leadership_to_the_only_connected_node() -> None:
-    """E10, first shape: all hear only n3. The leader n1 steps down, and n3, which all hear, is elected."""
+def test_leadership_moves_to_only_node_that_reaches_majority() -> None:
+    """E10, quorum loss: all nodes are connected only to n3."""
     names = [f"n{i}" for i in range(1, 6)]
     cluster = Cluster(names)
     cluster.elect("n1")
@@ -196,8 +194,8 @@ def test_quorum_loss_moves_the_leadership_to_the_only_connected_node() -> None:
 
 @pytest.mark.parametrize("seed", range(scaled(30)))
 @pytest.mark.parametrize("size", [3, 5, 7])
-def test_a_killed_leader_is_replaced_within_milliseconds(size: int, seed: int) -> None:
-    """Fast election: the first follower in the order of ids asks at once, and usually wins alone."""
+def test_fast_election_replaces_crashed_leader_within_5_ms(size: int, seed: int) -> None:
+    """The follower with the lowest id campaigns immediately, and usually wins uncontested."""
     cluster = Cluster([f"n{i}" for i in range(1, size + 1)], seed=seed)
     cluster.elect("n2")
     cluster.crash("n2")
@@ -210,8 +208,8 @@ def test_a_killed_leader_is_replaced_within_milliseconds(size: int, seed: int) -
 
 
 @pytest.mark.parametrize("seed", range(scaled(30)))
-def test_late_notices_cost_milliseconds_too(seed: int) -> None:
-    """The others learn 10 ms later that the link broke; until then they refuse."""
+def test_fast_election_takes_under_60_ms_when_voters_detect_crash_late(seed: int) -> None:
+    """The other voters detect the lost connection 10 ms later, and reject pre-votes until then."""
     cluster = Cluster(["n1", "n2", "n3", "n4", "n5"], seed=seed)
     cluster.elect("n1")
     cluster.crash("n1")
@@ -225,7 +223,7 @@ def test_late_notices_cost_milliseconds_too(seed: int) -> None:
     assert cluster.now_ms - start < 60
 
 
-def test_a_fast_election_ends_when_the_leader_is_heard() -> None:
+def test_heartbeat_from_leader_aborts_fast_election() -> None:
     single = hearing(Single())
     single.node.on_peer_lost(NodeId("n2"))
     assert single.node.leader is None
@@ -236,13 +234,13 @@ def test_a_fast_election_ends_when_the_leader_is_heard() -> None:
     assert single.wait(50) == []
 
 
-def test_a_lost_link_to_somebody_else_is_nothing() -> None:
+def test_follower_keeps_leader_after_losing_connection_to_other_follower() -> None:
     single = hearing(Single())
     single.node.on_peer_lost(NodeId("n3"))
     assert single.node.leader == "n2"
 
 
-def test_timings_that_cannot_work_are_refused() -> None:
+def test_inconsistent_heartbeat_and_election_timeouts_are_rejected() -> None:
     """E12: the heartbeat must be shorter than the election timeout."""
     for heartbeat, low, high in [(300, 300, 600), (50, 600, 300), (0, 300, 600), (50, 300, 300)]:
         with pytest.raises(ValueError, match="heartbeat"):

@@ -1,4 +1,4 @@
-"""No entry visits all leases, whatever has happened to them. Counted in function calls."""
+"""Tests that applying an entry never iterates over all leases, measured in function calls."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ MAX_CALLS = 200
 def _calls(driven: Driven, command: bytes) -> int:
     with Profile() as profile:
         driven.do(command)
-    return sum(each.callcount for each in profile.getstats())
+    return sum(stat.callcount for stat in profile.getstats())
 
 
 def _importing(driven: Driven) -> bytes:
-    """Import the leases. Returns the command that finishes it."""
+    """Import the leases, and return the command that finishes the import."""
     numbers = count(1)
 
     def part(content: etcd.ImportPart) -> bytes:
@@ -46,13 +46,13 @@ def _importing(driven: Driven) -> bytes:
     return part(etcd.FinishImport())
 
 
-def test_the_end_of_an_import() -> None:
+def test_finishing_import_starts_lease_ttls_without_scanning_leases() -> None:
     driven = Driven()
     assert _calls(driven, _importing(driven)) < MAX_CALLS
     assert driven.machine.next_expiry_ms == driven.time_ms + TTL_MS
 
 
-def test_a_backup_of_an_import_gives_each_lease_its_ttl() -> None:
+def test_leases_restored_from_backup_of_unfinished_import_get_full_ttl() -> None:
     driven = Driven()
     driven.time_ms += 10 * TTL_MS
     _importing(driven)
@@ -60,25 +60,25 @@ def test_a_backup_of_an_import_gives_each_lease_its_ttl() -> None:
     assert restored(chunks).next_expiry_ms == driven.time_ms + TTL_MS
 
 
-def test_the_steps_of_a_move() -> None:
+def test_freezing_and_unfreezing_shard_does_not_scan_leases() -> None:
     driven = Driven()
     shard = shard_of_key(b"{tag}")
     driven.do(encode_step("home", steps.BeginSharding, "g1", []))
     for number in LEASES:
         driven.do(encode_put(b"{tag}%d" % number, b"", ttl_ms=TTL_MS))
-    most = MAX_CALLS + 5 * SHARDS  # the state of all shards is written
-    assert _calls(driven, encode_step("home", steps.FreezeShard, shard, 2)) < most
+    max_calls = MAX_CALLS + 5 * SHARDS  # the state of all shards is written
+    assert _calls(driven, encode_step("home", steps.FreezeShard, shard, 2)) < max_calls
     assert not read_metadata_page(driven.machine, {shard: 2}, driven.time_ms + 1).chunks, (
         "they go with their keys"
     )
     driven.time_ms += TTL_MS // 2
-    assert _calls(driven, encode_step("home", steps.UnfreezeShard, shard, 2)) < most
+    assert _calls(driven, encode_step("home", steps.UnfreezeShard, shard, 2)) < max_calls
     driven.time_ms += TTL_MS - 1
     driven.do(encode_tick())
     assert (len(driven.machine.leases), driven.machine.next_expiry_ms) == (len(LEASES), driven.time_ms + 1)
 
 
-def test_the_time_at_which_renewed_and_revoked_leases_would_have_expired() -> None:
+def test_tick_at_original_expiry_does_not_scan_renewed_or_revoked_leases() -> None:
     driven = Driven()
     for lease in LEASES:
         driven.do(encode_grant(TTL_MS, lease))

@@ -1,4 +1,7 @@
-"""Memory is freed in small steps, and as fast as it is used. Freeing a gigabyte at once takes 100 ms."""
+"""Tests that memory is freed incrementally, and as fast as it is allocated.
+
+Freeing a gigabyte in one step takes 100 ms.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ def _with_large_values() -> Driven:
 
 
 @pytest.mark.parametrize("later_puts", [0, 1, 10_000])
-def test_deleted_values_are_freed_in_steps(later_puts: int) -> None:
+def test_deleted_values_are_freed_incrementally_after_compaction(later_puts: int) -> None:
     """``later_puts``: the deletion is the last compacted revision, in the last block, or in another one."""
     driven = _with_large_values()
     driven.do(encode_delete_range(b"{", b"}"))
@@ -61,7 +64,9 @@ def test_deleted_values_are_freed_in_steps(later_puts: int) -> None:
 
 
 @pytest.mark.parametrize("value_bytes", [15_000, 150_000], ids=["default limits", "larger limits"])
-def test_freeing_keeps_up_with_large_entries(monkeypatch: pytest.MonkeyPatch, value_bytes: int) -> None:
+def test_memory_stays_flat_under_repeated_large_overwrites(
+    monkeypatch: pytest.MonkeyPatch, value_bytes: int
+) -> None:
     monkeypatch.setattr(history, "MAX_BYTES", 2 * MIB)
     driven = Driven()
     batch = encode_batch_of([encode_put(b"k", bytes(value_bytes))] * 100)
@@ -69,8 +74,8 @@ def test_freeing_keeps_up_with_large_entries(monkeypatch: pytest.MonkeyPatch, va
     assert used_mib[-1] < used_mib[4] + 1
 
 
-def test_a_shard_that_has_left_is_swept_in_steps() -> None:
+def test_shard_cleanup_selects_large_values_in_batches_of_16() -> None:
     shard = shard_of_key(b"{tag}")
-    found, after = read_keys_to_delete(_with_large_values().machine, {shard}, b"")
-    assert len(found[shard]) == 16
-    assert after == found[shard][-1] + b"\0"
+    keys_by_shard, after = read_keys_to_delete(_with_large_values().machine, {shard}, b"")
+    assert len(keys_by_shard[shard]) == 16
+    assert after == keys_by_shard[shard][-1] + b"\0"

@@ -1,7 +1,7 @@
-"""No request keeps a node's loop for long, whatever the store holds.
+"""Tests that no request blocks a node's event loop for long, whatever the store contains.
 
-Counted in function calls, so that it doesn't depend on the machine: each row that is walked over is one at
-least. ``scripts/bench costly-requests`` measures the same requests in ms, with a million keys.
+Work is measured in function calls, to be independent of the machine: each scanned row costs at least one.
+``scripts/bench costly-requests`` measures the same requests in ms, with a million keys.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ MAX_READ_CALLS = 35_000  # of one callback: fewer than there are keys
 MAX_WRITE_CALLS = 50_000  # about six for each step of the work budget
 MAX_JSON_BYTES = 3 << 20  # more than one value, if all of it must be escaped
 
-# Long computations pause by this estimate of their time, so a costly step counts for more than a cheap one.
+# Long computations yield based on this time estimate, so an expensive step counts for more than a cheap one.
 S_PER_CALL = 0.2e-6
 S_PER_JSON_BYTE = 1e-9
 
 
 class Most:
-    """The most ``calls`` that one callback of an event loop made, and ``json_bytes`` that it encoded."""
+    """The maximum function ``calls`` and encoded ``json_bytes`` of any single event loop callback."""
 
     def __init__(self) -> None:
         self.calls = self.json_bytes = 0
@@ -47,7 +47,7 @@ class Most:
 
     @contextmanager
     def counting(self, loop: MemoryLoop) -> Iterator[None]:
-        """What the test itself does between two callbacks is added to the second one."""
+        """Measure the loop's callbacks. The test's own work counts toward the next callback."""
         with (
             patch.object(msgspec.json, "encode", self._encode),
             patch.object(loop, "after_callback", self._end),
@@ -60,7 +60,8 @@ class Most:
                 sys.setprofile(None)
 
     def _end(self) -> None:
-        self.calls, self.json_bytes = max(self.calls, self._now), max(self.json_bytes, self._json_bytes)
+        self.calls = max(self.calls, self._now)
+        self.json_bytes = max(self.json_bytes, self._json_bytes)
         self._now = self._json_bytes = 0
 
     def _encode(self, *arguments: Any, **options: Any) -> bytes:
@@ -82,33 +83,35 @@ def node(loop: MemoryLoop) -> Iterator[RestNode]:
 
 
 @pytest.mark.deep
-def test_no_request_keeps_the_loop(node: RestNode, loop: MemoryLoop) -> None:
+def test_expensive_requests_do_bounded_work_per_event_loop_callback(node: RestNode, loop: MemoryLoop) -> None:
     fill(node.service.machine, SIZES)
-    found = {}
+    costs = {}
     with Connection(node) as client:
         # The first request to etcd's API imports its modules.
         assert client.request("POST", "/v3/kv/range", [], b'{"key": "YQ=="}').status == 200
         for name, method, path, body, status in [*each(SIZES, node.store.revision), *of_etcd(SIZES, "json")]:
-            most = Most()
-            with most.counting(loop):
+            peak = Most()
+            with peak.counting(loop):
                 reply = client.request(method, path, [], body)
             assert reply.status == status, name
-            assert most.calls, name
-            assert most.json_bytes < MAX_JSON_BYTES, name
-            found[name] = most.calls, MAX_READ_CALLS if method == "GET" else MAX_WRITE_CALLS
-    assert len(found) > 30
-    assert {name: calls for name, (calls, limit) in found.items() if calls > limit} == {}, found
+            assert peak.calls, name
+            assert peak.json_bytes < MAX_JSON_BYTES, name
+            costs[name] = peak.calls, MAX_READ_CALLS if method == "GET" else MAX_WRITE_CALLS
+    assert len(costs) > 30
+    assert {name: calls for name, (calls, limit) in costs.items() if calls > limit} == {}, costs
 
 
-def test_a_revision_with_large_previous_values_is_sent_in_slices(node: RestNode, loop: MemoryLoop) -> None:
+def test_watch_encodes_revision_with_large_previous_values_in_bounded_slices(
+    node: RestNode, loop: MemoryLoop
+) -> None:
     node.run(node.service.propose(encode_level(FEATURE_LEVEL)))
     keys = [b"big/%d" % number for number in range(5)]
     for command in (*(encode_put(key, b"\n" * 400_000) for key in keys), encode_delete_range(b"a", b"z")):
         node.run(node.service.propose(command))
-    most = Most()
-    with most.counting(loop), closing(Stream(node, "?prefix=big/&prev=true&from=6")) as stream:
+    peak = Most()
+    with peak.counting(loop), closing(Stream(node, "?prefix=big/&prev=true&from=6")) as stream:
         stream.event()
         events = [stream.event() for _ in keys]
     assert [event["id"] for event in events] == ["6.1", "6.2", "6.3", "6.4", "6"]
     assert {event["prev"]["value"] for event in events} == {"\n" * 400_000}
-    assert 0 < most.json_bytes < MAX_JSON_BYTES
+    assert 0 < peak.json_bytes < MAX_JSON_BYTES

@@ -1,4 +1,4 @@
-"""Two attempts of a batch overlap: its client has asked a second node, because the first was slow."""
+"""Tests for overlapping attempts of a batch, as when a client retries on a second node after a slow first."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PARTS = [BatchPart(BatchCommand([Get(b"large"), Increment(b"n", 1)]), MAX_PART_O
 
 
 class AtNode:
-    """``database`` at a node that learns of each result after ``delay_s``."""
+    """Wrap ``database`` like a node that receives each result after ``delay_s``."""
 
     def __init__(self, database: Database, delay_s: float) -> None:
         self.authorize = database.authorize
@@ -41,8 +41,8 @@ class AtNode:
 
 
 async def in_one_group(database: Database) -> bool:
-    done = await apply_batch(database, PARTS, deadline=inf, adds_bytes=0, idempotency_key="key")
-    return done.results is not None
+    batch_result = await apply_batch(database, PARTS, deadline=inf, adds_bytes=0, idempotency_key="key")
+    return batch_result.results is not None
 
 
 async def in_shards(database: Database) -> bool:
@@ -54,8 +54,10 @@ async def in_shards(database: Database) -> bool:
 
 
 @pytest.mark.parametrize("has_results", [in_one_group, in_shards])
-async def test_one_of_them_gets_all_results(has_results: Callable[[Database], Awaitable[bool]]) -> None:
-    """Both have waited for an election, and the second one is at the faster node."""
+async def test_overlapping_batch_attempts_apply_once_and_first_gets_all_results(
+    has_results: Callable[[Database], Awaitable[bool]],
+) -> None:
+    """Both attempts have waited for an election, and the second runs on the faster node."""
     database = FakeService().database
     await database.execute(Put(b"large", bytes(2 * MAX_STORED_RESULT_BYTES)), deadline=inf)
     nodes = [cast(Database, AtNode(database, delay_s)) for delay_s in (0.02, 0.01)]

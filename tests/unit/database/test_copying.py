@@ -1,4 +1,4 @@
-"""What a move copies: in pieces that fit into the target's log, with the time that everything had left."""
+"""Tests for copying a shard during a move: chunk sizes, target capacity, TTLs and in-flight reads."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def remaining_ms(store: ShardedStore, name: str, lease: int) -> int | None:
     return None if state is None else state.remaining_ms
 
 
-# -- pieces --------------------------------------------------------------------------------------------------
+# -- chunks --------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -54,7 +54,10 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def move_in_pieces(store: ShardedStore, during: Any = None, before: str = "freeze") -> None:
-    """``await during()`` once, before the source's call ``before``. The source must be left empty."""
+    """Move the shard, and assert that the commands are small and that the source ends up empty.
+
+    ``during()`` is awaited once, before the source handles the RPC named ``before``.
+    """
     source = store.services[HOME_GROUP_NAME]
     target = store.services["g2"]
     waiting = [during] if during else []
@@ -69,7 +72,7 @@ async def move_in_pieces(store: ShardedStore, during: Any = None, before: str = 
     target.commands.clear()
     await move(store, "g2")
     assert store.table.owners[SHARD].epoch == 2, "at the first attempt"
-    steps = [each for each in source.commands + target.commands if b"shards/table" not in each]
+    steps = [command for command in source.commands + target.commands if b"shards/table" not in command]
     assert max(map(len, steps)) < 2 * PIECE_BYTES
     assert (source.machine.store.count(b"{job}", b"{job}~"), len(source.machine.leases)) == (0, 0)
 
@@ -77,7 +80,9 @@ async def move_in_pieces(store: ShardedStore, during: Any = None, before: str = 
 @pytest.mark.usefixtures("small_pieces")
 @pytest.mark.parametrize("before", ["changes", "freeze"])
 @pytest.mark.parametrize("is_recreated", [False, True], ids=["one revision", "small changes of large keys"])
-async def test_large_values_that_are_written_during_the_copy(before: str, is_recreated: bool) -> None:
+async def test_large_values_written_during_move_are_copied_in_bounded_chunks(
+    before: str, is_recreated: bool
+) -> None:
     store = await begun()
     keys = [b"{job}%d" % number for number in range(30)]
     value = bytes(1_000)
@@ -97,7 +102,7 @@ async def test_large_values_that_are_written_during_the_copy(before: str, is_rec
 
 
 @pytest.mark.usefixtures("small_pieces")
-async def test_long_keys_are_copied_deleted_and_swept() -> None:
+async def test_long_keys_are_copied_deleted_and_swept_in_bounded_chunks() -> None:
     store = await begun()
     keys = [b"{job}%02d" % number + bytes(1_000) for number in range(40)]
     for key in keys:
@@ -110,7 +115,7 @@ async def test_long_keys_are_copied_deleted_and_swept() -> None:
 @pytest.mark.parametrize(
     "pattern", ["user's %d", f"{CLIENT}:%d:1", "client:%032x:1:1"], ids=["users", "one client", "clients"]
 )
-async def test_many_idempotency_keys(pattern: str) -> None:
+async def test_many_idempotency_keys_are_moved_in_bounded_chunks(pattern: str) -> None:
     store = await begun()
     keys = [pattern % number for number in range(1, 400)]
     results = [await store.execute(Put(KEY, b""), idempotency_key=key) for key in keys]
@@ -119,7 +124,7 @@ async def test_many_idempotency_keys(pattern: str) -> None:
 
 
 @pytest.mark.usefixtures("small_pieces")
-async def test_many_leases_without_keys() -> None:
+async def test_many_leases_without_keys_are_moved_in_bounded_chunks() -> None:
     store = await begun()
     leases = [(await store.execute(GrantLease(0, 3_600_000, key=KEY))).lease for _ in range(1_500)]
     await move_in_pieces(store)
@@ -127,7 +132,7 @@ async def test_many_leases_without_keys() -> None:
 
 
 @pytest.mark.usefixtures("small_pieces")
-async def test_a_move_ends_although_clients_write_faster_than_it_copies() -> None:
+async def test_move_finishes_when_clients_write_faster_than_copy() -> None:
     store = await begun()
     keys = list[bytes]()
 
@@ -142,8 +147,8 @@ async def test_a_move_ends_although_clients_write_faster_than_it_copies() -> Non
     assert store.services["g2"].machine.store.count(b"{job}", b"{job}~") == len(keys) > 0
 
 
-async def test_the_pieces_of_two_movers_are_not_mixed() -> None:
-    """One has found the shard empty. Before it freezes the shard, another copies a row that changes again."""
+async def test_stale_row_copied_by_concurrent_mover_does_not_survive_move() -> None:
+    """A mover finds the shard empty. Before the freeze, a second mover copies a row that then changes."""
     store = await begun()
     others = [0]
 
@@ -161,13 +166,13 @@ async def test_the_pieces_of_two_movers_are_not_mixed() -> None:
     assert (await store.get(KEY)).value == b"new"
 
 
-# -- room in the target ------------------------------------------------------------------------------------
+# -- target capacity -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.usefixtures("small_pieces")
 @pytest.mark.parametrize("before", ["rows", "freeze"])
-async def test_a_move_that_would_fill_the_target_is_refused(before: str) -> None:
-    """The target's clients can write meanwhile."""
+async def test_move_is_rejected_before_target_reaches_quota(before: str) -> None:
+    """The headroom lets the target's clients keep writing during the copy."""
     store = ShardedStore((HOME_GROUP_NAME, "g2"))
     keys = [b"{job}%d" % number for number in range(100)]
     store.start("g2", target := FakeService(cluster_id="small", quota_bytes=100_000))
@@ -196,7 +201,7 @@ async def test_a_move_that_would_fill_the_target_is_refused(before: str) -> None
     assert store.table.owners[SHARD].rejection_reason == ""
 
 
-async def test_a_move_to_full_disks_is_refused() -> None:
+async def test_move_to_group_with_full_disks_is_rejected() -> None:
     store = await begun()
     await store.execute(Put(KEY, b""))
     store.services["g2"].database.disk_budget.refill(0, 1, 0, is_freeing=False)
@@ -210,7 +215,7 @@ async def test_a_move_to_full_disks_is_refused() -> None:
 
 
 @pytest.mark.parametrize("clocks_ms", [(0, 900_000), (900_000, 0)], ids=["later clock", "earlier clock"])
-async def test_leases_keep_the_time_that_they_have_left(clocks_ms: Sequence[int]) -> None:
+async def test_moved_leases_keep_remaining_ttl_despite_clock_offset(clocks_ms: Sequence[int]) -> None:
     store = await begun()
     for name, ms in zip((HOME_GROUP_NAME, "g2"), clocks_ms, strict=True):
         await pass_time(store, name, ms)
@@ -246,7 +251,7 @@ async def test_leases_keep_the_time_that_they_have_left(clocks_ms: Sequence[int]
 
 
 async def abort_when_frozen(store: ShardedStore, frozen_ms: int = 0) -> None:
-    """Begin to move the shard to g2, and abort that when the source has stopped serving it."""
+    """Start moving the shard to g2, and abort the move once the source has frozen the shard."""
     await store.admins[HOME_GROUP_NAME].move_shard(SHARD, "g2", store.deadline)
     store.fails = lambda: not store.owners(SHARD)
     with pytest.raises(NoQuorum):
@@ -258,7 +263,7 @@ async def abort_when_frozen(store: ShardedStore, frozen_ms: int = 0) -> None:
     assert store.owners(SHARD) == [HOME_GROUP_NAME]
 
 
-async def test_a_ttl_stands_still_during_a_move_that_is_aborted() -> None:
+async def test_ttl_is_paused_while_shard_is_frozen_by_aborted_move() -> None:
     store = await begun()
     lease = (await store.execute(Put(KEY, b"", ttl_ms=10_000))).lease
     await pass_time(store, HOME_GROUP_NAME, 7_000)
@@ -266,7 +271,7 @@ async def test_a_ttl_stands_still_during_a_move_that_is_aborted() -> None:
     assert remaining_ms(store, HOME_GROUP_NAME, lease) == 3_000
 
 
-async def test_an_idempotency_key_keeps_its_age() -> None:
+async def test_moved_idempotency_key_expires_after_remaining_retention() -> None:
     store = await begun()
     first = await store.execute(Put(KEY, b""), idempotency_key="once")
     await pass_time(store, HOME_GROUP_NAME, RETENTION_MS - 2_000)
@@ -283,11 +288,11 @@ async def test_an_idempotency_key_keeps_its_age() -> None:
     assert await store.execute(Put(KEY, b""), idempotency_key="once") == second
 
 
-# -- reads that are under way --------------------------------------------------------------------------------
+# -- in-flight reads -----------------------------------------------------------------------------------------
 
 
-async def test_a_list_does_not_go_on_in_a_group_that_its_shard_has_left() -> None:
-    """It is read in several steps, and the rows may be swept between them."""
+async def test_open_range_view_raises_shard_moved_even_after_shard_returns() -> None:
+    """A range is read in several steps, and its rows may be swept between steps."""
     store = await begun()
     await store.execute(Put(b"{job}a", b""))
     view = store.services[HOME_GROUP_NAME].database.open_range(b"{job}", b"{job}~")
@@ -299,7 +304,9 @@ async def test_a_list_does_not_go_on_in_a_group_that_its_shard_has_left() -> Non
         await view.count()
 
 
-async def test_a_long_poll_leaves_a_busy_group_with_its_shard(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_long_poll_on_busy_group_raises_shard_moved_when_shard_freezes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(
         "raftkv.state_machine.store.watch._MAX_CHANGES_PER_POLL", 0
     )  # as if each turn had thousands of changes

@@ -1,4 +1,4 @@
-"""Which ranges are counted before a command enters the log."""
+"""Tests for finding the range deletes whose keys are counted before a command is proposed."""
 
 from __future__ import annotations
 
@@ -24,5 +24,7 @@ EXISTS = Compare(b"k", CompareTarget.EXISTS, CompareOperator.EQUAL, 1)
     ],
     ids=["range", "limited", "nested", "never run", "conditional", "its operations fail one by one"],
 )
-def test_only_ranges_that_are_deleted_in_any_case_count(command: RequestCommand, is_counted: bool) -> None:
+def test_only_unconditional_unlimited_range_deletes_outside_batches_are_found(
+    command: RequestCommand, is_counted: bool
+) -> None:
     assert find_unconditional_range_deletes(command) == ([(b"a", b"b")] if is_counted else [])

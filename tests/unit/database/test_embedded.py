@@ -1,4 +1,4 @@
-"""``node.database`` turns its arguments into commands."""
+"""Tests for ``EmbeddedDatabase`` (``node.database``), which turns method calls into commands."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftkv.errors import ConditionFailed, NoSuchLease
 from tests.support.api.node import FakeService
 
 
-async def test_conditions_and_idempotency_keys() -> None:
+async def test_writes_honor_revision_conditions_and_idempotency_keys() -> None:
     database = EmbeddedDatabase(FakeService().database)
     first, again = [
         await database.put(
@@ -29,14 +29,16 @@ async def test_conditions_and_idempotency_keys() -> None:
     assert (item.value, item.content_type) == (b"v", "a/b")
 
 
-async def test_a_grant_keeps_its_key_because_the_store_may_just_have_been_sharded() -> None:
+async def test_lease_grant_proposes_routing_key_even_on_unsharded_store() -> None:
+    """The store may have just been sharded."""
     service = FakeService()
     with patch.object(service, "propose", wraps=service.propose) as propose:
         await EmbeddedDatabase(service.database).grant_lease(5_000, key=b"queues/{mail}/", deadline=inf)
     assert b"queues/{mail}/" in propose.call_args.args[0]
 
 
-async def test_a_grant_can_be_retried_at_a_node_of_0_2_0_which_drops_its_key() -> None:
+async def test_lease_grant_retried_without_routing_key_returns_same_lease() -> None:
+    """A node running 0.2.0 drops the key."""
     database = EmbeddedDatabase(FakeService().database)
     first, again = [
         await database.grant_lease(5_000, key=key, idempotency_key="i", deadline=inf) for key in (b"k", None)
@@ -44,12 +46,15 @@ async def test_a_grant_can_be_retried_at_a_node_of_0_2_0_which_drops_its_key() -
     assert again.lease == first.lease
 
 
-async def test_leases() -> None:
+async def test_lease_renewal_returns_ttl_and_revocation_deletes_attached_key() -> None:
     database = EmbeddedDatabase(FakeService().database)
     assert (await database.grant_lease(5_000, lease=9, key=b"k", deadline=inf)).lease == 9
     await database.put(b"k", b"v", lease=9, deadline=inf)
-    own = (await database.put(b"other", b"v", ttl_ms=7_000, deadline=inf)).lease
-    assert [(await database.renew_lease(each, deadline=inf)).ttl_ms for each in (9, own)] == [5_000, 7_000]
+    implicit_lease = (await database.put(b"other", b"v", ttl_ms=7_000, deadline=inf)).lease
+    assert [(await database.renew_lease(lease, deadline=inf)).ttl_ms for lease in (9, implicit_lease)] == [
+        5_000,
+        7_000,
+    ]
     assert (await database.revoke_lease(9, deadline=inf)).deleted == 1
     with pytest.raises(NoSuchLease):
         await database.renew_lease(9, deadline=inf)

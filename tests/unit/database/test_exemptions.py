@@ -1,4 +1,4 @@
-"""What a full store still accepts has a limit."""
+"""Tests for the limits on writes that a store still accepts when it is over quota."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ LONG = b"w" * 4000
 
 
 class FullService(FakeService):
-    """Its quota follows from memory, and is far below its size. Its writes take some time."""
+    """A service with slow writes, whose size far exceeds its memory-derived quota."""
 
     async def fill(self) -> FullService:
         await self.database.execute(GrantLease(LEASE, 60_000), deadline=inf)
@@ -49,8 +49,8 @@ class FullService(FakeService):
         return self.database.statistics().size_bytes - self.full_bytes
 
     async def accepts(self, command: RequestCommand, key: str | None = None) -> bool:
-        puts = [each for each in getattr(command, "then", ()) if isinstance(each, Put)]
-        adds_bytes = sum(len(each.key) + len(each.value) for each in puts)
+        puts = [operation for operation in getattr(command, "then", ()) if isinstance(operation, Put)]
+        adds_bytes = sum(len(put.key) + len(put.value) for put in puts)
         try:
             await self.database.execute(command, deadline=inf, adds_bytes=adds_bytes, idempotency_key=key)
         except QuotaExceeded:
@@ -76,7 +76,7 @@ GROWING: dict[str, Callable[[int], RequestCommand]] = {
 
 
 @pytest.mark.parametrize("kind", GROWING)
-async def test_leases_and_waiters_have_a_reserve_also_if_they_come_at_once(kind: str) -> None:
+async def test_concurrent_leases_and_waiters_stop_at_2_percent_reserve(kind: str) -> None:
     service = await FullService().fill()
     count = 600 if "lease" in kind else 100
     accepted = await asyncio.gather(*(service.accepts(GROWING[kind](number)) for number in range(count)))
@@ -87,19 +87,19 @@ async def test_leases_and_waiters_have_a_reserve_also_if_they_come_at_once(kind:
     assert await service.accepts(GROWING[kind](count)) is (service.growth_bytes < 0)
 
 
-async def test_claims_have_a_reserve() -> None:
+async def test_claims_stop_at_4_percent_reserve_but_retry_is_accepted() -> None:
     service = await FullService().fill()
     for number in range(200):
         service.machine.store.put(b"q/%d%b" % (number, LONG), b"", None)
     await service.accepts(Delete(b"none"))
     service.full_bytes = service.database.statistics().size_bytes
-    accepted = [await service.accepts(Claim(b"q/", b"q0", LEASE), f"key {each}") for each in range(170)]
+    accepted = [await service.accepts(Claim(b"q/", b"q0", LEASE), f"key {number}") for number in range(170)]
     assert not all(accepted)
     assert 3.9 * PERCENT < service.growth_bytes < 4.01 * PERCENT
     assert await service.accepts(Claim(b"q/", b"q0", LEASE), "key 0"), "a retry gets its result"
 
 
-async def test_only_one_transaction_is_credited_for_a_key() -> None:
+async def test_only_one_concurrent_transaction_is_credited_for_deleting_same_key() -> None:
     service = await FullService().fill()
     moves = [txn(Delete(b"a"), Put(b"%d" % number, b"v" * 500_000)) for number in range(5)]
     assert sum(await asyncio.gather(*map(service.accepts, moves))) == 1
@@ -107,21 +107,21 @@ async def test_only_one_transaction_is_credited_for_a_key() -> None:
     assert await service.accepts(txn(Delete(b"0"), Put(b"a", b"v" * 500_000))), "the credit was returned"
 
 
-async def test_a_transaction_may_replace_a_value_with_one_that_is_no_larger() -> None:
+async def test_full_store_accepts_overwrite_in_transaction_only_if_value_is_no_larger() -> None:
     service = await FullService().fill()
     assert not await service.accepts(txn(Put(b"a", b"v" * 500_001)))
     assert await service.accepts(txn(Put(b"a", b"w" * 500_000)))
     assert not await service.accepts(txn(Delete(b"none"), Put(b"c", b"v")))
 
 
-async def test_a_credit_does_not_pay_for_any_number_of_small_keys() -> None:
+async def test_delete_credit_does_not_cover_overhead_of_many_small_keys() -> None:
     service = await FullService().fill()
     small = [Put(b"%d" % number, b"", "x" * 250, ttl_ms=60_000) for number in range(1500)]
     assert not await service.accepts(txn(Delete(b"a"), *small))
     assert await service.accepts(txn(Delete(b"a"), Put(b"dead/a", b"v" * 500_000, ttl_ms=60_000)))
 
 
-async def test_credits_end_if_other_nodes_have_taken_them_too() -> None:
+async def test_credited_transaction_is_rejected_once_other_writes_exhaust_reserve() -> None:
     service = await FullService().fill()
     assert await service.accepts(txn(Put(b"a", b"w" * 500_000)))
     service.machine.store.put(
@@ -130,10 +130,10 @@ async def test_credits_end_if_other_nodes_have_taken_them_too() -> None:
     assert not await service.accepts(txn(Delete(b"a"), Put(b"c", b"v" * 500_000)))
 
 
-async def test_accounts_have_a_reserve_and_can_always_be_reduced() -> None:
+async def test_roles_stop_growing_at_reserve_but_can_still_shrink_or_be_deleted() -> None:
     service = await FullService().fill()
     accounts = service.database.accounts
-    permissions = [Permission(frozenset({Action.READ}), b"%d%b" % (each, LONG * 5)) for each in range(10)]
+    permissions = [Permission(frozenset({Action.READ}), b"%d%b" % (number, LONG * 5)) for number in range(10)]
     for number in range(4):
         await accounts.put_role(f"r{number}", permissions, deadline=inf)
     with pytest.raises(QuotaExceeded, match=r"reserve of 819\.2 KiB for accounts"):

@@ -1,4 +1,4 @@
-"""The calls between groups are a format: the other group may run an earlier release."""
+"""Tests for the RPC protocol between groups, which must stay compatible with earlier releases."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ RELEASED = {
 
 
 class Recorder:
-    """A ``GroupRpcChannel`` that notes each call, and answers with ``result``."""
+    """A ``GroupRpcChannel`` that records each call and returns ``result``."""
 
     def __init__(self, result: object) -> None:
         self.result = result
@@ -47,16 +47,16 @@ class Recorder:
 
 
 @pytest.mark.parametrize("name", RELEASED)
-def test_a_method_takes_the_released_arguments(name: str) -> None:
-    """They can't be passed by name, because only their position is sent."""
+def test_rpc_method_keeps_released_positional_arguments(name: str) -> None:
+    """Arguments are sent by position, so they must be positional-only."""
     _, *arguments, deadline = inspect.signature(_RPC_METHODS[name]).parameters.values()
-    assert [each.name for each in arguments] == RELEASED[name].split()
-    assert all(each.kind is each.POSITIONAL_ONLY for each in arguments)
+    assert [argument.name for argument in arguments] == RELEASED[name].split()
+    assert all(argument.kind is argument.POSITIONAL_ONLY for argument in arguments)
     assert deadline.name == "deadline"
     assert hasattr(GroupClient, _RPC_METHODS[name].__name__)
 
 
-def test_results_have_the_released_fields() -> None:
+def test_rpc_results_keep_released_field_order() -> None:
     """Results are sent as arrays, so the order of their fields is part of the protocol."""
     assert (
         " ".join(GroupStateResponse._fields)
@@ -66,7 +66,7 @@ def test_results_have_the_released_fields() -> None:
     assert " ".join(ShardMetadataPage._fields) == "chunks next_cursor frozen_at_by_shard next_lease_id"
 
 
-async def test_a_client_sends_the_name_and_the_arguments() -> None:
+async def test_group_client_sends_wire_name_and_arguments_and_decodes_result() -> None:
     api = Recorder(1)
     status = await GroupClient(api).announce_group("incarnation", "home", ["http://a"], deadline=inf)
     assert api.calls == [("report", "incarnation", "home", ["http://a"])]
@@ -76,6 +76,6 @@ async def test_a_client_sends_the_name_and_the_arguments() -> None:
 @pytest.mark.parametrize(
     "name", ["call", "_try_store_table_and_accounts", "_get_home_table_copy", "__init__", "unknown"]
 )
-async def test_other_methods_can_not_be_called(name: str) -> None:
+async def test_rpc_handler_rejects_internal_and_unknown_methods(name: str) -> None:
     with pytest.raises(BadRequest, match="unknown method"):
         await ShardedStore().admins["g2"].rpc_handler.call(name, deadline=inf)

@@ -1,4 +1,4 @@
-"""Snapshots at any moment, leases and idempotency keys: what a move or a restore must not break."""
+"""Tests for the guarantees on snapshots, leases and idempotency keys across shard moves and restores."""
 
 from __future__ import annotations
 
@@ -20,11 +20,13 @@ from tests.support.database.sharded import KEY, SHARD, ShardedStore, before_each
 from tests.support.state_machine.driven import restored
 from tests.support.state_machine.encoded import encode_step, encode_tick
 
-TAG = 1  # of another shard
+TAG = 1  # a hash tag that maps to another shard
 OTHER = shard_of_key(b"{%d}" % TAG)
 
 
-async def test_a_snapshot_after_any_command_can_be_restored(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_snapshot_round_trips_after_every_command_of_shard_move(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     store = ShardedStore()
     await store.begin()
     for _ in range(2):
@@ -44,7 +46,7 @@ async def test_a_snapshot_after_any_command_can_be_restored(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
-async def test_a_snapshot_has_the_history_of_a_key_that_was_away(is_deleted: bool) -> None:
+async def test_key_that_moved_away_and_back_has_history_in_restored_snapshot(is_deleted: bool) -> None:
     store = ShardedStore()
     await store.begin()
     await store.execute(Put(KEY, b"1"))
@@ -56,13 +58,13 @@ async def test_a_snapshot_has_the_history_of_a_key_that_was_away(is_deleted: boo
     machine = store.services[HOME_GROUP_NAME].machine
     before = machine.store.revision
     await store.execute(Delete(KEY))
-    for each in (machine, restored(machine)):
-        item = each.store.get_at_revision(KEY, before)
+    for checked_machine in (machine, restored(machine)):
+        item = checked_machine.store.get_at_revision(KEY, before)
         assert item is not None
         assert item.value == b"2"
 
 
-async def test_a_lease_that_ends_during_the_copy_stays_so() -> None:
+async def test_lease_revoked_during_copy_cannot_be_renewed_after_move() -> None:
     """Otherwise, the former holder of a lock could renew its lease."""
     store = ShardedStore()
     await store.begin()
@@ -78,7 +80,7 @@ async def test_a_lease_that_ends_during_the_copy_stays_so() -> None:
         await store.execute(KeepAlive(lease))
 
 
-async def test_leases_stand_still_until_a_restored_group_is_confirmed() -> None:
+async def test_lease_expiry_is_paused_until_restore_is_confirmed() -> None:
     store = ShardedStore()
     old = (
         await store.services[HOME_GROUP_NAME].database.execute(GrantLease(0, 5_000), deadline=store.deadline)
@@ -99,7 +101,7 @@ async def test_leases_stand_still_until_a_restored_group_is_confirmed() -> None:
     assert await store.get(KEY) is None
 
 
-async def test_keys_with_older_leases_stay_and_others_move() -> None:
+async def test_lease_granted_before_sharding_blocks_move_of_its_keys_shard_only() -> None:
     store = ShardedStore()
     database = store.services[HOME_GROUP_NAME].database
     lease = (await database.execute(GrantLease(0, 10_000), deadline=store.deadline)).lease
@@ -112,11 +114,11 @@ async def test_keys_with_older_leases_stay_and_others_move() -> None:
     assert "leases from before" in store.table.owners[SHARD].rejection_reason
     await store.execute(RevokeLease(lease))
     await move(store, "g2")
-    with pytest.raises(CrossShard, match="at least"):  # nobody can make such leases later
+    with pytest.raises(CrossShard, match="at least"):  # such leases can't be granted after sharding
         await store.execute(GrantLease(lease, 10_000))
 
 
-async def test_idempotency_keys_from_before_the_shards_are_copied_once() -> None:
+async def test_pre_sharding_idempotency_keys_survive_rebalance_with_bounded_rpc_size() -> None:
     store = ShardedStore()
     for number in range(1_000):
         await store.services[HOME_GROUP_NAME].database.execute(
@@ -125,30 +127,30 @@ async def test_idempotency_keys_from_before_the_shards_are_copied_once() -> None
     await store.begin()
     sizes_bytes = []
 
-    async def note(home: str, steps: Any) -> None:
+    async def record_size(home: str, steps: Any) -> None:
         sizes_bytes.append(len(msgpack.packb(steps)))
 
-    before_each(store, "g2", "steps", note)
+    before_each(store, "g2", "steps", record_size)
     await store.admins[HOME_GROUP_NAME].rebalance(store.deadline)
     await store.settle()
-    assert Counter(each.group for each in store.table.owners)["g2"] > 64
+    assert Counter(owner.group for owner in store.table.owners)["g2"] > 64
     assert max(sizes_bytes) < 200_000
     for number in range(1_000):
         key = b"%d" % number
-        found = await store.get(key)
+        item = await store.get(key)
         again = await store.execute(Put(key, b""), idempotency_key=f"{number:032}")
-        assert again.revision == found.mod_revision
+        assert again.revision == item.mod_revision
 
 
-async def test_a_client_is_remembered_from_its_last_write_in_any_group() -> None:
+async def test_move_extends_retention_of_client_results_to_latest_write_in_any_group() -> None:
     store = ShardedStore()
     await store.begin()
     other = store.services["g2"]
     await store.admins[HOME_GROUP_NAME].move_shard(SHARD - 1, "g2", store.deadline)
     await store.settle()
-    there = next(b"%d" % number for number in range(10_000) if shard_of_key(b"%d" % number) == SHARD - 1)
+    key_in_g2 = next(b"%d" % number for number in range(10_000) if shard_of_key(b"%d" % number) == SHARD - 1)
     name = f"client:{'0' * 32}"
-    await store.execute(Put(there, b""), idempotency_key=f"{name}:1:1")
+    await store.execute(Put(key_in_g2, b""), idempotency_key=f"{name}:1:1")
     other.time_ms = 599_000
     written = await store.execute(Put(KEY, b""), idempotency_key=f"{name}:2:1")
     await move(store, "g2")
@@ -156,8 +158,8 @@ async def test_a_client_is_remembered_from_its_last_write_in_any_group() -> None
     assert await store.execute(Put(KEY, b""), idempotency_key=f"{name}:2:1") == written
 
 
-async def test_accounts_are_only_read_when_they_have_changed() -> None:
-    """There may be many, and groups are looked after every second. A group that fails doesn't matter."""
+async def test_account_sync_skips_failing_group_and_does_not_reread_unchanged_accounts() -> None:
+    """There may be many accounts, and the mover checks the groups every second."""
     store = ShardedStore()
     await store.begin()
     accounts = store.services[HOME_GROUP_NAME].database.accounts
@@ -175,7 +177,7 @@ async def test_accounts_are_only_read_when_they_have_changed() -> None:
     await store.settle()
 
 
-async def test_a_list_has_no_rows_that_are_still_being_copied() -> None:
+async def test_range_count_excludes_rows_of_shard_still_being_imported() -> None:
     store = ShardedStore()
     await store.begin()
     await move(store, "g2")
@@ -203,8 +205,8 @@ async def test_a_list_has_no_rows_that_are_still_being_copied() -> None:
     assert await service.database.open_range(FIRST_CLIENT_KEY, None, allow_partial=True).count() == 2_000
 
 
-async def test_without_http_keys_of_other_groups_are_an_error_that_changes_nothing() -> None:
-    """As for the ``database`` of an embedded node."""
+async def test_direct_access_to_moved_shard_raises_and_changes_nothing() -> None:
+    """An embedded node's ``database`` is accessed this way, without HTTP."""
     store = ShardedStore()
     await store.begin()
     await move(store, "g2")
@@ -216,9 +218,9 @@ async def test_without_http_keys_of_other_groups_are_an_error_that_changes_nothi
         lambda: database.execute(DeleteRange(b"{job}", b"{job}~"), deadline=store.deadline),
         lambda: database.execute(GrantLease(0, 1000, key=b"job"), deadline=store.deadline),
     ):
-        with pytest.raises(ShardMoved) as refused:
+        with pytest.raises(ShardMoved) as rejection:
             await operation()
-        assert refused.value.outcome is Outcome.NOT_APPLIED
+        assert rejection.value.outcome is Outcome.NOT_APPLIED
     with pytest.raises(CrossShard, match="list them with a client"):
         database.open_range(FIRST_CLIENT_KEY, None)
     assert database.revision == revision
@@ -227,7 +229,7 @@ async def test_without_http_keys_of_other_groups_are_an_error_that_changes_nothi
 # -- a restored home cluster ---------------------------------------------------------------------------------
 
 
-async def test_it_learns_of_groups_that_have_joined_since() -> None:
+async def test_restored_home_cluster_discovers_group_added_after_backup() -> None:
     store = ShardedStore((HOME_GROUP_NAME, "g2", "g3"))
     await store.admins[HOME_GROUP_NAME].add_group("g2", ["g2"], store.deadline)
     await store.execute(Put(KEY, b"in the backup"))
@@ -243,7 +245,7 @@ async def test_it_learns_of_groups_that_have_joined_since() -> None:
     assert (await store.get(KEY)).value == b"newer"
 
 
-async def test_a_shard_can_move_after_moves_that_the_home_cluster_has_forgotten() -> None:
+async def test_shard_can_move_after_restored_home_cluster_loses_later_epochs() -> None:
     store = ShardedStore()
     await store.begin()
     await move(store, "g2")
@@ -260,24 +262,24 @@ async def test_a_shard_can_move_after_moves_that_the_home_cluster_has_forgotten(
     await move(store, "g3")
 
 
-async def test_what_an_unfinished_copy_has_left_is_removed() -> None:
+async def test_restarted_copy_keeps_shard_marked_as_having_leftover_keys() -> None:
     store = ShardedStore()
     await store.begin()
     await store.execute(Put(KEY, b""))
-    own = store.admins["g2"].rpc_handler
+    handler = store.admins["g2"].rpc_handler
     row = store.services[HOME_GROUP_NAME].machine.store.get_row(KEY)
     revision = store.services[HOME_GROUP_NAME].machine.store.revision
     sent = [
         steps.PrepareShard(SHARD, 2),
         steps.ImportShardChunk(SHARD, 2, 1, revision, [(KEY, row)], [], [], []),
     ]
-    assert await own.call(
+    assert await handler.call(
         "steps", store.table.home_cluster_id, list(map(encode, sent)), deadline=store.deadline
     ) == [
         "",
         "",
     ]
-    await own.call(
+    await handler.call(
         "steps", store.table.home_cluster_id, [encode(steps.PrepareShard(SHARD, 3))], deadline=store.deadline
     )
     shards = store.services["g2"].machine.shards
@@ -285,8 +287,8 @@ async def test_what_an_unfinished_copy_has_left_is_removed() -> None:
     assert shards.local_shards[SHARD].may_have_keys
 
 
-async def test_a_retry_is_recognized_if_only_a_part_of_a_lot_moves() -> None:
-    """The results of a client travel with the first shard of a lot, whose move another mover gives up."""
+async def test_retry_is_deduplicated_when_first_shard_of_move_batch_is_aborted() -> None:
+    """A client's results are copied with the first shard of a batch, whose move another mover aborts."""
     store = ShardedStore()
     first = SHARD - 1
     await store.begin()
@@ -295,13 +297,13 @@ async def test_a_retry_is_recognized_if_only_a_part_of_a_lot_moves() -> None:
     for shard in (first, SHARD):
         await store.admins[HOME_GROUP_NAME].move_shard(shard, "g2", store.deadline)
 
-    async def refuse_first(*_: Any) -> None:
-        refusal = encode(steps.AbortMove(first, 2))
+    async def abort_first_shard(*_: Any) -> None:
+        abort_step = encode(steps.AbortMove(first, 2))
         await store.admins["g2"].rpc_handler.call(
-            "steps", store.table.home_cluster_id, [refusal], deadline=store.deadline
+            "steps", store.table.home_cluster_id, [abort_step], deadline=store.deadline
         )
 
-    before_each(store, HOME_GROUP_NAME, "freeze", refuse_first)
+    before_each(store, HOME_GROUP_NAME, "freeze", abort_first_shard)
     await store.settle()
     assert store.owners(SHARD) == ["g2"]
     assert await store.execute(Put(KEY, b""), idempotency_key=numbered) == written

@@ -1,4 +1,4 @@
-"""Long computations let other requests pass."""
+"""Tests for yielding to the event loop during long computations."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftkv.database.large_requests import TimeSlicer, yield_to_event_loop
 
 
 @pytest.mark.parametrize(("pass_s", "passes"), [(0.0, 6), (0.005, 1)])
-async def test_others_get_several_passes_unless_the_node_is_busy(
+async def test_yield_lasts_several_loop_iterations_unless_loop_is_busy(
     monkeypatch: pytest.MonkeyPatch, pass_s: float, passes: int
 ) -> None:
     loop = asyncio.get_running_loop()
@@ -29,7 +29,7 @@ async def test_others_get_several_passes_unless_the_node_is_busy(
     assert counted == passes
 
 
-async def test_a_long_computation_pauses_at_regular_steps() -> None:
+async def test_time_slicer_yields_to_event_loop_after_each_slice() -> None:
     """The clock of unit tests gives each step a tenth of a slice, however long it really takes."""
     done: list[int] = []
 

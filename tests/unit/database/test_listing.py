@@ -1,4 +1,4 @@
-"""A list of the history skips the keys that are newer, in small steps."""
+"""Tests for listing a range at a past revision."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ NEWER_KEYS = 12_000
 
 @pytest.mark.parametrize("limit", [1, 2, 100, None])
 @pytest.mark.parametrize("reverse", [False, True])
-async def test_newer_keys_are_skipped(*, limit: int | None, reverse: bool) -> None:
+async def test_listing_at_past_revision_skips_newer_keys_without_empty_pages(
+    *, limit: int | None, reverse: bool
+) -> None:
     store = Store()
     store.history = ChangeHistory(0)
     for key in (b"a", b"z"):

@@ -1,4 +1,4 @@
-"""Locks: which entries are removed, which stay, and whose lease is kept alive."""
+"""Tests for the removal of lock queue entries and the renewal of waiters' leases."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.state_machine.encoded import encode_delete, encode_put, encod
 from tests.support.virtual_time import advance, settle
 
 
-async def test_who_has_waited_long_enough_leaves_the_queue() -> None:
+async def test_timed_out_waiter_raises_lock_held_and_leaves_queue() -> None:
     table = Table()
     held = await table.acquire(ttl_ms=10**6)
     for fields in ({"ttl_ms": 1000}, {"lease": table.grant(10**6)}, {"ttl_ms": 1000, "idempotency_key": "t"}):
@@ -36,26 +36,28 @@ async def test_who_has_waited_long_enough_leaves_the_queue() -> None:
         assert table.queued() == [held.lease]
 
 
-async def test_so_many_wait_on_a_node_and_whoever_is_done_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiter_over_node_limit_is_rejected_until_another_waiter_leaves(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(locks, "MAX_WAITERS_PER_NODE", 1)
     table = Table()
-    held = await table.acquire(ttl_ms=10**6)  # and waits no more
-    given_up = table.acquire(ttl_ms=1000, wait_ms=700)
-    await waiting(given_up)
+    held = await table.acquire(ttl_ms=10**6)  # the holder doesn't count as a waiter
+    expiring_waiter = table.acquire(ttl_ms=1000, wait_ms=700)
+    await waiting(expiring_waiter)
     with pytest.raises(TooManyRequests):
         await table.acquire(ttl_ms=1000)
     with pytest.raises(LockHeld):
         await table.acquire(ttl_ms=1000, wait_ms=0)
     await advance(701)
     with pytest.raises(LockHeld):
-        await given_up
+        await expiring_waiter
     waiter = table.acquire(ttl_ms=1000)
     await waiting(waiter)
     await table.release(held)
     await waiter
 
 
-async def test_an_entry_that_cannot_be_given_up_is_told_of() -> None:
+async def test_timed_out_waiter_reports_unknown_outcome_if_entry_removal_fails() -> None:
     table = Table()
     await table.acquire(ttl_ms=10**6)
     waiter = table.acquire(lease=table.grant(10**6), wait_ms=700)
@@ -71,8 +73,10 @@ async def test_an_entry_that_cannot_be_given_up_is_told_of() -> None:
     ("fields", "leaves"),
     [({"ttl_ms": 1000}, True), ({"lease": 1}, True), ({"ttl_ms": 1000, "idempotency_key": "t"}, False)],
 )
-async def test_a_client_that_goes_away(fields: dict[str, Any], leaves: bool) -> None:
-    """Who has an idempotency key may ask again, anywhere: until its lease ends its entry is kept."""
+async def test_cancelled_waiter_keeps_entry_only_with_idempotency_key(
+    fields: dict[str, Any], leaves: bool
+) -> None:
+    """With an idempotency key, the client may retry on any node, so the entry stays until its lease ends."""
     table = Table()
     table.grant(10**6)
     await table.acquire(ttl_ms=10**6)
@@ -83,7 +87,7 @@ async def test_a_client_that_goes_away(fields: dict[str, Any], leaves: bool) -> 
     assert len(table.queued()) == (1 if leaves else 2)
 
 
-async def test_an_entry_that_was_asked_for_again_is_not_taken_away_by_who_asked_before() -> None:
+async def test_cancelling_earlier_request_keeps_entry_of_retry_with_same_lease() -> None:
     table = Table()
     held = await table.acquire(ttl_ms=10**6)
     lease = table.grant(10**6)
@@ -100,7 +104,7 @@ async def test_an_entry_that_was_asked_for_again_is_not_taken_away_by_who_asked_
     assert not behind.done(), "it has kept its entry in the queue"
 
 
-async def test_a_request_repeated_with_its_token_finds_its_entry() -> None:
+async def test_retry_with_same_idempotency_key_keeps_queue_position() -> None:
     table = Table()
     held = await table.acquire(ttl_ms=10**6)
     first = table.acquire(ttl_ms=1000, idempotency_key="t")
@@ -121,8 +125,8 @@ async def test_a_request_repeated_with_its_token_finds_its_entry() -> None:
         await table.acquire(ttl_ms=1000, idempotency_key="t")
 
 
-async def test_a_wait_that_ends_on_a_node_that_is_behind_takes_no_lock_away() -> None:
-    """A repetition with the same idempotency key may have been granted it elsewhere, without any write."""
+async def test_timeout_on_lagging_node_returns_lock_already_granted_elsewhere() -> None:
+    """A retry with the same idempotency key may have acquired the lock on another node, without a write."""
     table = Table()
     held = await table.acquire(ttl_ms=10**6)
     first = table.acquire(ttl_ms=10**6, idempotency_key="t", wait_ms=1000)
@@ -135,7 +139,7 @@ async def test_a_wait_that_ends_on_a_node_that_is_behind_takes_no_lock_away() ->
 
 
 @pytest.mark.parametrize("fields", [{"idempotency_key": "t"}, {"keeps_entry": True}, {}])
-async def test_revoked_credentials_only_end_an_entry_that_no_other_request_has(
+async def test_failed_permission_check_removes_entry_unless_retry_may_share_entry(
     fields: dict[str, Any],
 ) -> None:
     def check() -> None:
@@ -148,7 +152,7 @@ async def test_revoked_credentials_only_end_an_entry_that_no_other_request_has(
     assert len(table.queued()) == len(fields)
 
 
-async def test_a_lease_made_for_a_waiter_is_kept_alive_while_it_waits_and_whole_when_it_is_granted() -> None:
+async def test_implicit_lease_is_renewed_while_waiting_and_has_full_ttl_on_acquire() -> None:
     table = Table()
     held = await table.acquire(ttl_ms=10**6)
     waiter = table.acquire(ttl_ms=900)
@@ -168,7 +172,7 @@ async def test_a_lease_made_for_a_waiter_is_kept_alive_while_it_waits_and_whole_
     assert table.queued() == [], "from then on its holder keeps it alive"
 
 
-async def test_a_lease_that_was_given_is_not_kept_alive_here() -> None:
+async def test_caller_supplied_lease_is_not_renewed_while_waiting() -> None:
     table = Table()
     await table.acquire(ttl_ms=10**6)
     waiter = table.acquire(lease=table.grant(900))
@@ -178,7 +182,7 @@ async def test_a_lease_that_was_given_is_not_kept_alive_here() -> None:
         await waiter
 
 
-async def test_releases() -> None:
+async def test_release_deletes_only_matching_entry_and_revokes_only_implicit_lease() -> None:
     table = Table()
     first = await table.acquire(ttl_ms=10**6)
     waiter = table.acquire(lease=table.grant(10**6))
@@ -198,21 +202,21 @@ async def test_releases() -> None:
     assert await release(lease=second.lease) == 0
 
 
-async def test_a_release_that_is_behind_does_not_take_a_later_entry(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Between this node's look and the write the entry went, and one was made again under the same key."""
+async def test_stale_release_does_not_delete_recreated_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Between this node's read and its write, the entry is deleted and recreated under the same key."""
     table = Table()
     lease = table.grant(10**6)
-    had = await table.acquire(lease=lease)
+    old_entry = await table.acquire(lease=lease)
 
     async def barrier(timeout_ms: float) -> None:
-        table.elsewhere = [encode_delete(had.key), encode_put(had.key, b"", lease=lease)]
+        table.elsewhere = [encode_delete(old_entry.key), encode_put(old_entry.key, b"", lease=lease)]
 
     monkeypatch.setattr(table, "read_barrier", barrier)
-    assert await table.release(had) == 0
+    assert await table.release(old_entry) == 0
     assert table.queued() == [lease]
 
 
-async def test_a_node_that_stops_lets_its_waiters_go() -> None:
+async def test_shutdown_fails_waiters_and_keeps_only_resumable_waiter_entries() -> None:
     table = Table()
     held = await table.acquire(ttl_ms=10**6)
     lease = table.grant(10**6)

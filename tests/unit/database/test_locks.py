@@ -1,4 +1,4 @@
-"""Locks: whose turn it is, and who must never be told that it is theirs."""
+"""Tests for acquisition order and mutual exclusion of locks and elections."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from tests.support.state_machine.encoded import encode_delete, encode_revoke, en
 from tests.support.virtual_time import advance, settle
 
 
-async def test_whoever_came_first_is_next() -> None:
+async def test_lock_is_granted_in_fifo_order_with_increasing_fencing_tokens() -> None:
     table = Table()
     leases = [table.grant(10**6) for _ in range(5)]
     tasks = []
-    for lease in reversed(leases):  # neither the order of ids nor that of keys is that of coming
+    for lease in reversed(leases):  # arrival order differs from both lease ID order and key order
         tasks.append(table.acquire(lease=lease))
         await settle()
     tokens = []
     for task in tasks:
         await settle()
-        assert [each.done() for each in tasks].count(True) == len(tokens) + 1
+        assert [waiter.done() for waiter in tasks].count(True) == len(tokens) + 1
         entry = await task
         tokens.append(entry.fencing_token)
         assert await table.release(entry) == 1
@@ -33,14 +33,14 @@ async def test_whoever_came_first_is_next() -> None:
     assert table.queued() == []
 
 
-async def test_a_free_lock_is_had_with_one_write() -> None:
+async def test_free_lock_is_acquired_with_one_write_and_no_read_barrier() -> None:
     for wait_ms in (0, 1000):
         table = Table()
         entry = await table.acquire(ttl_ms=1000, wait_ms=wait_ms)
         assert (entry.fencing_token, entry.lease, len(table.commands), table.barriers) == (1, 1, 1, 0)
 
 
-async def test_who_does_not_wait_leaves_no_trace() -> None:
+async def test_failed_non_blocking_acquire_reports_holder_and_changes_nothing() -> None:
     table = Table()
     first = await table.acquire(ttl_ms=1000, wait_ms=0)
     revision = table.machine.store.revision
@@ -55,7 +55,7 @@ async def test_who_does_not_wait_leaves_no_trace() -> None:
     assert table.queued() == [first.lease]
 
 
-async def test_who_has_it_does_not_wait_for_itself() -> None:
+async def test_acquire_with_holders_implicit_lease_returns_existing_entry() -> None:
     table = Table()
     first = await table.acquire(ttl_ms=1000)
     for wait_ms in (0, 500):
@@ -63,15 +63,15 @@ async def test_who_has_it_does_not_wait_for_itself() -> None:
         assert table.queued() == [first.lease]
 
 
-async def test_a_lock_can_be_had_again_with_the_same_lease() -> None:
+async def test_repeated_acquire_with_same_lease_keeps_fencing_token() -> None:
     table = Table()
     lease = table.grant(1000)
-    entries_had = [await table.acquire(lease=lease, wait_ms=wait_ms) for wait_ms in (0, 0, 500)]
-    assert {entry.fencing_token for entry in entries_had} == {1}
+    entries = [await table.acquire(lease=lease, wait_ms=wait_ms) for wait_ms in (0, 0, 500)]
+    assert {entry.fencing_token for entry in entries} == {1}
     assert table.queued() == [lease]
 
 
-async def test_the_next_moves_up_when_the_holders_lease_ends() -> None:
+async def test_next_waiter_acquires_lock_when_holder_lease_expires() -> None:
     table = Table()
     first = await table.acquire(ttl_ms=1000)
     second = table.acquire(lease=table.grant(10**6))
@@ -84,7 +84,7 @@ async def test_the_next_moves_up_when_the_holders_lease_ends() -> None:
     assert (await second).fencing_token > first.fencing_token
 
 
-async def test_a_waiter_in_the_middle_leaves_and_nobody_is_let_past_the_holder() -> None:
+async def test_expiry_of_middle_waiter_does_not_grant_held_lock_to_next_waiter() -> None:
     table = Table()
     first = await table.acquire(ttl_ms=10**6)
     middle = table.acquire(lease=table.grant(500))
@@ -101,7 +101,7 @@ async def test_a_waiter_in_the_middle_leaves_and_nobody_is_let_past_the_holder()
     assert last.done()
 
 
-async def test_a_release_wakes_one_waiter() -> None:
+async def test_release_wakes_only_first_waiter() -> None:
     table = Table()
     held = await table.acquire(ttl_ms=10**6)
     tasks = []
@@ -114,8 +114,8 @@ async def test_a_release_wakes_one_waiter() -> None:
     assert table.barriers == 2, "the release's own, and that of the one who moved up"
 
 
-async def test_who_has_died_is_never_granted_though_this_node_does_not_know_it() -> None:
-    """This node has seen the release, and not yet that the waiter's own lease has ended since."""
+async def test_lagging_node_does_not_grant_lock_to_waiter_with_revoked_lease() -> None:
+    """This node has applied the release, but not yet the later revocation of the waiter's lease."""
     table = Table()
     held = await table.acquire(ttl_ms=10**6)
     lease = table.grant(10**6)
@@ -127,7 +127,7 @@ async def test_who_has_died_is_never_granted_though_this_node_does_not_know_it()
         await waiter
 
 
-async def test_a_lease_made_for_a_waiter_that_has_died_elsewhere_is_not_granted_either() -> None:
+async def test_lagging_node_does_not_grant_lock_to_waiter_with_revoked_implicit_lease() -> None:
     table = Table()
     held = await table.acquire(ttl_ms=10**6)
     waiter = table.acquire(ttl_ms=1000)
@@ -138,7 +138,7 @@ async def test_a_lease_made_for_a_waiter_that_has_died_elsewhere_is_not_granted_
         await waiter
 
 
-async def test_nothing_is_granted_without_a_majority() -> None:
+async def test_released_lock_is_not_granted_without_quorum() -> None:
     table = Table()
     held = await table.acquire(ttl_ms=10**6)
     waiter = table.acquire(lease=table.grant(10**6), wait_ms=5000)
@@ -159,7 +159,7 @@ async def test_nothing_is_granted_without_a_majority() -> None:
         await again
 
 
-async def test_a_leader_proclaims_and_nobody_else() -> None:
+async def test_only_current_election_leader_can_proclaim() -> None:
     table = Table()
     lock = LockId(ELECTION, b"chief")
     leader = await table.acquire(lock=lock, ttl_ms=10**6, value=b"one")
@@ -178,7 +178,7 @@ async def test_a_leader_proclaims_and_nobody_else() -> None:
         await table.locks.proclaim(lock, leader.lease, b"x", deadline=inf)
 
 
-async def test_a_proclamation_that_comes_too_late_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_proclaim_racing_with_entry_deletion_raises_not_holder(monkeypatch: pytest.MonkeyPatch) -> None:
     table = Table()
     leader = await table.acquire(lease=table.grant(10**6), value=b"one")
 
@@ -191,7 +191,7 @@ async def test_a_proclamation_that_comes_too_late_changes_nothing(monkeypatch: p
     assert table.queued() == []
 
 
-async def test_a_snapshot_that_replaces_the_machine_wakes_who_waits() -> None:
+async def test_waiter_acquires_lock_released_in_installed_snapshot() -> None:
     for compacts in (False, True):
         table = Table()
         held = await table.acquire(ttl_ms=10**6)
@@ -217,7 +217,7 @@ async def test_a_snapshot_that_replaces_the_machine_wakes_who_waits() -> None:
         assert (await waiter).fencing_token == 2
 
 
-async def test_a_lease_that_is_none_has_no_entry() -> None:
+async def test_acquire_with_unknown_lease_raises_and_creates_no_entry() -> None:
     table = Table()
     for wait_ms in (0, 100):
         with pytest.raises(NoSuchLease):
@@ -225,10 +225,10 @@ async def test_a_lease_that_is_none_has_no_entry() -> None:
     assert table.queued() == []
 
 
-async def test_names_are_apart() -> None:
+async def test_locks_with_overlapping_name_prefixes_are_independent() -> None:
     table = Table()
     locks = [LockId(LOCK, name) for name in (b"a", b"a/b", b"a\x01", b"", b"\xff")]
     assert (
-        len({(await table.acquire(lock=each, ttl_ms=10**6, wait_ms=0)).fencing_token for each in locks}) == 5
+        len({(await table.acquire(lock=lock, ttl_ms=10**6, wait_ms=0)).fencing_token for lock in locks}) == 5
     )
-    assert [len(table.queued(each)) for each in locks] == [1] * 5
+    assert [len(table.queued(lock)) for lock in locks] == [1] * 5

@@ -1,4 +1,4 @@
-"""Shards move with everything that belongs to them, while clients read and write."""
+"""Tests for moving shards, and for adding and removing groups, while clients read and write."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def pause(duration_s: float) -> None:
     await asyncio.sleep(duration_s)
 
 
-async def test_a_store_grows_and_shrinks() -> None:
+async def test_rebalance_spreads_shards_evenly_and_group_removal_keeps_all_keys() -> None:
     store = ShardedStore()
     written = {}
     for number in range(500):
@@ -60,7 +60,7 @@ async def test_a_store_grows_and_shrinks() -> None:
     store.check()
 
 
-async def test_what_belongs_to_a_shard_moves_along() -> None:
+async def test_leases_locks_and_idempotency_keys_move_with_shard() -> None:
     store = ShardedStore()
     await store.begin()
     home = store.services[HOME_GROUP_NAME]
@@ -80,7 +80,7 @@ async def test_what_belongs_to_a_shard_moves_along() -> None:
 
     target = store.services["g2"]
     assert target.database.get_local(b"job").mod_revision > token
-    assert [place.value for place in target.database.locks.get_entries(queue)] == [b"holder"]
+    assert [entry.value for entry in target.database.locks.get_entries(queue)] == [b"holder"]
     assert await store.execute(Put(b"job", b"2", lease=lease), idempotency_key="once") == added
     assert await store.execute(Put(b"job", b"3", lease=lease), idempotency_key=by_client) == counted
     assert target.database.get_local(b"job").value == b"3"
@@ -94,8 +94,8 @@ async def test_what_belongs_to_a_shard_moves_along() -> None:
 
 
 @pytest.mark.parametrize("seed", spread(range(scaled(6)), 6))
-async def test_moves_under_load_with_lost_connections(seed: int) -> None:
-    """Several movers, which lose connections and are replaced; clients that retry with idempotency keys."""
+async def test_concurrent_movers_with_connection_failures_lose_no_increments(seed: int) -> None:
+    """Movers lose connections and are replaced, while clients retry with idempotency keys."""
     rng = Random(seed)
     store = ShardedStore()
     await store.begin()
@@ -110,17 +110,17 @@ async def test_moves_under_load_with_lost_connections(seed: int) -> None:
             number = number + 1
             while True:
                 try:
-                    found = await store.get(key)
-                    unchanged = Condition(ConditionKind.REVISION_IN, (found.mod_revision if found else 0,))
-                    put = Put(key, b"%d" % (int(found.value) + 1 if found else 1), condition=unchanged)
-                    done = await store.execute(put, idempotency_key=f"{name} {number}")
+                    item = await store.get(key)
+                    unchanged = Condition(ConditionKind.REVISION_IN, (item.mod_revision if item else 0,))
+                    put = Put(key, b"%d" % (int(item.value) + 1 if item else 1), condition=unchanged)
+                    result = await store.execute(put, idempotency_key=f"{name} {number}")
                 except ShardMoved:
                     await pause(0.01)
                 except RaftkvError:
                     break  # another client was faster
                 else:
-                    assert done.revision > revisions.get(key, 0)
-                    revisions[key] = done.revision
+                    assert result.revision > revisions.get(key, 0)
+                    revisions[key] = result.revision
                     counts[key] += 1
                     break
             store.check()
@@ -135,16 +135,16 @@ async def test_moves_under_load_with_lost_connections(seed: int) -> None:
                 await pause(rng.random() / 50)
 
     store.fails = lambda: rng.random() < 0.02
-    tasks = [asyncio.create_task(each) for each in (client(1), client(2), client(3), move(), move())]
+    tasks = [
+        asyncio.create_task(coroutine) for coroutine in (client(1), client(2), client(3), move(), move())
+    ]
     for _ in range(12):
         shard = shard_of_key(b"{%d}" % rng.randrange(8))
-        try:
+        with contextlib.suppress(RaftkvError):
             if rng.random() < 0.2:
                 await store.admins[HOME_GROUP_NAME].abort_move(shard, store.deadline)
             else:
                 await store.admins[HOME_GROUP_NAME].move_shard(shard, rng.choice(GROUPS), store.deadline)
-        except RaftkvError:
-            pass
         await pause(rng.random())
     is_over, store.fails = True, lambda: False
     await asyncio.gather(*tasks)
@@ -154,14 +154,14 @@ async def test_moves_under_load_with_lost_connections(seed: int) -> None:
     assert len(store.owners(shard_of_key(b"{1}"))) == 1
 
 
-async def test_only_an_empty_cluster_joins() -> None:
+async def test_cluster_with_keys_cannot_join_as_group() -> None:
     store = ShardedStore()
     await store.services["g2"].database.execute(Put(b"a", b""), deadline=store.deadline)
     with pytest.raises(ChangeRefused, match="has keys"):
         await store.begin()
 
 
-async def test_a_shard_can_not_stay_in_a_group_that_is_removed() -> None:
+async def test_move_out_of_group_being_removed_cannot_be_aborted() -> None:
     """Otherwise, the group would never be removed."""
     store = ShardedStore()
     shard = shard_of_key(b"key")
@@ -176,17 +176,17 @@ async def test_a_shard_can_not_stay_in_a_group_that_is_removed() -> None:
     assert "g2" not in store.table.groups
 
 
-async def test_a_group_may_be_asked_to_join_again() -> None:
-    """... because the response was lost."""
-    own = ShardedStore().admins["g2"].rpc_handler
-    for group, answer in (("g2", ""), ("g2", ""), ("g3", "this is group g2 already")):
+async def test_repeated_join_succeeds_only_with_same_group_name() -> None:
+    """A join is retried if its response was lost."""
+    handler = ShardedStore().admins["g2"].rpc_handler
+    for group, response in (("g2", ""), ("g2", ""), ("g3", "this is group g2 already")):
         step = encode(steps.JoinStore(group, "store", "group", 0, 0))
-        assert await own.call("steps", "home", [step], deadline=asyncio.get_running_loop().time() + 60) == [
-            answer
-        ]
+        assert await handler.call(
+            "steps", "home", [step], deadline=asyncio.get_running_loop().time() + 60
+        ) == [response]
 
 
-async def test_a_transaction_across_shards() -> None:
+async def test_range_delete_is_rejected_across_shards_but_allowed_within_tag() -> None:
     store = ShardedStore()
     await store.begin()
     with pytest.raises(CrossShard, match="with a tag"):
@@ -194,17 +194,17 @@ async def test_a_transaction_across_shards() -> None:
     await store.execute(DeleteRange(b"{a}", b"{a}z"))
 
 
-async def test_nobody_serves_a_shard_during_one_call_to_each_group() -> None:
+async def test_moving_shard_is_unavailable_only_between_two_consecutive_rpcs() -> None:
     store = ShardedStore()
     await store.begin()
     await store.execute(Put(b"key", b""))
     serving: list[list[str]] = []  # before and after each call of the mover
 
-    def note() -> bool:
+    def record_owners() -> bool:
         serving.append(store.owners(shard_of_key(b"key")))
         return False
 
-    store.fails = note
+    store.fails = record_owners
     await store.admins[HOME_GROUP_NAME].move_shard(shard_of_key(b"key"), "g2", store.deadline)
     await store.settle()
     assert serving[0] == [HOME_GROUP_NAME]
@@ -212,8 +212,8 @@ async def test_nobody_serves_a_shard_during_one_call_to_each_group() -> None:
     assert serving.count([]) == 2  # after the call that freezes it, and before the one that activates it
 
 
-async def test_a_store_never_has_shards_without_a_table() -> None:
-    """Its leader may die between any two commands."""
+async def test_begin_sharding_creates_shard_table_in_same_command() -> None:
+    """The leader may crash between any two commands."""
     store = ShardedStore()
     home = store.services[HOME_GROUP_NAME]
     await home.propose(encode_step(home.cluster_id, steps.BeginSharding, HOME_GROUP_NAME, ["http://n1:8001"]))

@@ -1,4 +1,4 @@
-"""Guessing passwords is slow, and costs the node little."""
+"""Tests for login throttling, which makes password guessing slow and cheap for the node."""
 
 from __future__ import annotations
 
@@ -10,21 +10,22 @@ from raftkv.database.auth import passwords
 from raftkv.errors import TooManyLogins
 
 
-async def test_logins_at_the_same_time_are_throttled(monkeypatch: pytest.MonkeyPatch) -> None:
-    """... and those of one address leave room for others."""
+async def test_concurrent_guesses_are_throttled_without_blocking_other_addresses(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     guesses: list[str] = []
     monkeypatch.setattr(passwords, "verify_password", lambda password, hashed: guesses.append(password))
     checks = passwords.PasswordVerifier()
     many = [checks.verify(("1.2.3.4", "ada"), f"guess {number}", "") for number in range(60)]
     other = checks.verify(("5.6.7.8", "ada"), "right", "")
-    *refused, last = await asyncio.gather(*many, other, return_exceptions=True)
-    assert sum(isinstance(each, TooManyLogins) for each in refused) == 50
+    *guess_results, last = await asyncio.gather(*many, other, return_exceptions=True)
+    assert sum(isinstance(result, TooManyLogins) for result in guess_results) == 50
     assert last is None, "what matches returned"
     assert guesses == [f"guess {number}" for number in range(10)] + ["right"]
 
 
 @pytest.mark.parametrize(("users", "addresses", "hashes"), [(1, 1, 1), (1, 200, 1), (40, 1, 40)])
-async def test_correct_logins_at_the_same_time_succeed(
+async def test_concurrent_valid_logins_succeed_with_one_hash_per_user(
     monkeypatch: pytest.MonkeyPatch, users: int, addresses: int, hashes: int
 ) -> None:
     checked: list[str] = []
@@ -35,7 +36,7 @@ async def test_correct_logins_at_the_same_time_succeed(
     assert len(checked) == hashes
 
 
-async def test_logins_that_wait_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pending_logins_are_limited_per_address_and_in_total(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passwords, "verify_password", lambda password, hashed: True)
     monkeypatch.setattr(passwords, "_MAX_SHARED_LOGINS_PER_ADDRESS", 5)
     checks = passwords.PasswordVerifier()
@@ -48,7 +49,7 @@ async def test_logins_that_wait_are_limited(monkeypatch: pytest.MonkeyPatch) -> 
         assert (await asyncio.gather(*logins, return_exceptions=True)).count(True) == accepted
 
 
-async def test_memory_for_failed_logins_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_number_of_tracked_failed_login_sources_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passwords, "verify_password", lambda password, hashed: False)
     monkeypatch.setattr(passwords, "_MAX_TRACKED_SOURCES", 5)
     checks = passwords.PasswordVerifier()

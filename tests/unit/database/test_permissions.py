@@ -1,4 +1,4 @@
-"""Permissions: which keys they cover, and which ones a command needs."""
+"""Tests for the keys that permissions cover, and the permissions that commands require."""
 
 from __future__ import annotations
 
@@ -35,15 +35,17 @@ RANGES = st.tuples(st.sampled_from(KEYS), st.none() | st.sampled_from(KEYS))
 
 @given(ranges=st.lists(RANGES, max_size=4), asked=RANGES)
 @examples(300)
-def test_a_range_is_covered_if_all_its_keys_are(ranges: Sequence[Range], asked: Range) -> None:
-    """``a`` to ``e`` stand for all keys: nothing begins between them."""
+def test_key_range_set_covers_range_exactly_when_all_keys_are_members(
+    ranges: Sequence[Range], asked: Range
+) -> None:
+    """``a`` to ``e`` represent all keys, because no range boundary lies between them."""
 
     def within(key: bytes, limits: Range) -> bool:
         return key >= limits[0] and (limits[1] is None or key < limits[1])
 
     keys = KeyRangeSet(ranges)
     for key in KEYS:
-        assert (key in keys) == any(within(key, each) for each in ranges)
+        assert (key in keys) == any(within(key, key_range) for key_range in ranges)
     selected = [key for key in KEYS if within(key, asked)]
     if selected:
         assert keys.covers(*asked) == all(key in keys for key in selected)
@@ -68,13 +70,13 @@ def test_a_range_is_covered_if_all_its_keys_are(ranges: Sequence[Range], asked: 
         (b"\0auth/token/", b"\0auth/token0", None),
     ],
 )
-def test_reserved_keys_are_governed_by_names(
+def test_reserved_range_maps_to_ordinary_key_range_or_is_admin_only(
     start: bytes, end: bytes | None, governing: Range | None
 ) -> None:
     assert to_ordinary_key_range(start, end) == governing
 
 
-def test_what_is_not_granted_is_denied() -> None:
+def test_permission_set_allows_only_granted_actions_and_keys() -> None:
     access = PermissionSet(
         [Permission(frozenset({READ, WATCH}), b"app/", b"app0"), Permission(frozenset({WRITE}), b"k", b"k\0")]
     )
@@ -97,13 +99,13 @@ def test_what_is_not_granted_is_denied() -> None:
     assert not PermissionSet([Permission(frozenset({READ}))]).permits_any_key(WRITE)
 
 
-def test_an_administrator_may_do_everything() -> None:
+def test_admin_may_write_all_keys_and_read_reserved_keys() -> None:
     access = PermissionSet([Permission(frozenset({Action.ADMIN}))])
     assert access.permits_range(WRITE, b"", None)
     assert access.permits_key(READ, b"\0auth/user/a")
 
 
-def test_permissions_as_text() -> None:
+def test_format_permission_shows_actions_with_key_prefix_or_range() -> None:
     assert format_permission([Action.ADMIN]) == "admin"
     assert format_permission([WRITE, READ], b"app/", b"app0") == "read,write:app/*"
     assert format_permission([READ], FIRST_CLIENT_KEY, None) == "read:*"
@@ -161,7 +163,7 @@ NEEDS = [
 
 
 @pytest.mark.parametrize(("command", "needs"), NEEDS)
-def test_a_command_needs_permissions_for_all_it_may_do(
+def test_command_requires_permissions_for_every_operation_and_branch(
     command: bytes, needs: list[RequiredPermission]
 ) -> None:
     assert list(iter_required_permissions(decode(command))) == needs

@@ -1,4 +1,4 @@
-"""Restored groups, copies of a store, and groups at new addresses (decision 48)."""
+"""Tests for restored groups, copies of a sharded store, and group address changes (decision 48)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ COPY = f"copy of {HOME_GROUP_NAME}"
 
 
 async def started() -> ShardedStore:
-    """Each group has one key, which is its name."""
+    """Create a store in which each group has one key, named after the group."""
     store = ShardedStore()
     await store.begin()
     for name in GROUPS:
@@ -57,7 +57,7 @@ def status(store: ShardedStore, address: str) -> GroupMembershipStatus:
 
 
 def keys(store: ShardedStore, address: str) -> list[bytes]:
-    """Also those that it doesn't serve."""
+    """Return the cluster's client keys, including keys of shards that it doesn't serve."""
     return [key for key, _ in store.services[address].machine.store.iter_rows(FIRST_CLIENT_KEY, None)]
 
 
@@ -66,14 +66,14 @@ def revisions(store: ShardedStore) -> list[int]:
 
 
 def assert_whole(store: ShardedStore, *addresses: str) -> None:
-    """These clusters serve each shard exactly once."""
+    """Assert that exactly one of these clusters serves each shard."""
     assert [len(set(store.owners(shard)) & set(addresses)) for shard in range(SHARDS)] == [1] * SHARDS
 
 
 # -- a copy ------------------------------------------------------------------------------------------------
 
 
-async def test_a_copy_is_a_separate_store_and_never_touches_the_live_one() -> None:
+async def test_restored_copy_becomes_separate_store_and_leaves_live_store_unchanged() -> None:
     store = await started()
     for name, backup in backups(store).items():
         store.restore(f"copy of {name}", backup)
@@ -107,7 +107,7 @@ async def test_a_copy_is_a_separate_store_and_never_touches_the_live_one() -> No
             receiver.require_sender_in_same_store(sender.identity)
 
 
-async def test_a_copy_does_not_leave_out_a_group_that_was_removed_since() -> None:
+async def test_confirm_of_copy_is_rejected_if_since_removed_group_is_not_restored() -> None:
     store = await started()
     saved = backups(store)
     await store.admins[HOME_GROUP_NAME].remove_group("g2", store.deadline)
@@ -118,7 +118,7 @@ async def test_a_copy_does_not_leave_out_a_group_that_was_removed_since() -> Non
         await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline)
 
 
-async def test_a_copy_can_not_take_a_group_that_the_live_store_has_claimed() -> None:
+async def test_confirm_of_copy_rejects_group_claimed_by_live_store() -> None:
     store = await started()
     saved = backups(store)
     store.restore("g2", saved["g2"])
@@ -130,7 +130,7 @@ async def test_a_copy_can_not_take_a_group_that_the_live_store_has_claimed() -> 
         await store.admins[COPY].confirm_restore(store.deadline, addresses=COPIES | {"g2": ["g2"]})
 
 
-async def test_groups_that_are_named_wrongly_change_nothing() -> None:
+async def test_confirm_is_rejected_with_wrong_addresses_or_outside_home_cluster() -> None:
     store = await started()
     for name, backup in backups(store).items():
         store.restore(f"copy of {name}", backup)
@@ -148,7 +148,7 @@ async def test_groups_that_are_named_wrongly_change_nothing() -> None:
 # -- a group is replaced -----------------------------------------------------------------------------------
 
 
-async def test_a_group_comes_back_on_other_machines() -> None:
+async def test_group_restored_at_new_address_serves_only_currently_owned_shards() -> None:
     store = await started()
     await move(store, b"leaves", "g2")
     for key in (b"leaves", b"comes"):
@@ -179,7 +179,9 @@ async def test_a_group_comes_back_on_other_machines() -> None:
 
 @pytest.mark.parametrize("name", [HOME_GROUP_NAME, "g2"])
 @pytest.mark.parametrize("is_reached", [True, False])
-async def test_an_old_incarnation_stops_for_good(name: str, is_reached: bool) -> None:
+async def test_replaced_incarnation_stops_serving_and_cannot_be_confirmed_again(
+    name: str, is_reached: bool
+) -> None:
     store = await started()
     store.restore("new", store.backup(name))
     store.cut_off = set() if is_reached else {name}
@@ -205,7 +207,7 @@ async def test_an_old_incarnation_stops_for_good(name: str, is_reached: bool) ->
     assert_whole(store, *store.services)
 
 
-async def test_an_old_group_learns_it_from_the_others_if_its_home_cluster_is_gone() -> None:
+async def test_old_group_learns_of_replacement_from_peers_if_home_cluster_is_gone() -> None:
     store = await started()
     saved = backups(store)
     store.stop(HOME_GROUP_NAME)
@@ -218,12 +220,12 @@ async def test_an_old_group_learns_it_from_the_others_if_its_home_cluster_is_gon
 
 
 @pytest.mark.parametrize("name", [HOME_GROUP_NAME, "g2"])
-async def test_an_old_incarnation_learns_it_from_groups_that_were_restored_in_place(name: str) -> None:
-    """None of the clusters that it knows is left."""
+async def test_old_incarnation_learns_of_replacement_from_groups_restored_in_place(name: str) -> None:
+    """None of the clusters known to the old incarnation still exists."""
     store = await started()
-    address = {each: "new" if each == name else each for each in GROUPS}
-    for each, backup in backups(store).items():
-        store.restore(address[each], backup)
+    address = {group: "new" if group == name else group for group in GROUPS}
+    for group, backup in backups(store).items():
+        store.restore(address[group], backup)
     store.cut_off = {name}
     await store.admins[name].report_to_home_cluster()
     assert status(store, name) is GroupMembershipStatus.MEMBER, "they aren't confirmed yet"
@@ -239,10 +241,10 @@ async def test_an_old_incarnation_learns_it_from_groups_that_were_restored_in_pl
 @pytest.mark.parametrize(
     ("replace", "after"), [(True, GroupMembershipStatus.REPLACED), (False, GroupMembershipStatus.MEMBER)]
 )
-async def test_a_group_that_no_backup_knows_stops_with_its_home_cluster(
+async def test_group_added_after_backup_is_fenced_only_by_confirm_with_replace(
     replace: bool, after: GroupMembershipStatus
 ) -> None:
-    """Otherwise its shard would have two owners. A separate store at those addresses is no reason to."""
+    """Without fencing, its shard would have two owners. A separate store at those addresses is harmless."""
     store = await started()
     saved = backups(store)
     store.start("g4", FakeService(cluster_id="cluster of g4"))
@@ -255,10 +257,10 @@ async def test_a_group_that_no_backup_knows_stops_with_its_home_cluster(
     assert status(store, "g4") is after
 
 
-async def test_a_confirmation_waits_for_old_incarnations_that_are_slow(
+async def test_confirm_waits_until_slow_old_incarnations_are_fenced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """If all groups are replaced on other machines, the old ones never ask a new one."""
+    """If all groups are replaced on other machines, no old incarnation ever contacts a new incarnation."""
     store = await started()
     for name, backup in backups(store).items():
         store.restore(f"copy of {name}", backup)
@@ -267,7 +269,7 @@ async def test_a_confirmation_waits_for_old_incarnations_that_are_slow(
     assert {status(store, name) for name in GROUPS} == {GroupMembershipStatus.REPLACED}
 
 
-async def test_an_old_incarnation_can_not_be_added_before_it_has_learned_it() -> None:
+async def test_add_group_rejects_old_incarnation_unaware_of_replacement() -> None:
     store = await started()
     store.restore("new", store.backup("g2"))
     store.cut_off = {"g2"}
@@ -281,31 +283,32 @@ async def test_an_old_incarnation_can_not_be_added_before_it_has_learned_it() ->
         await store.admins[HOME_GROUP_NAME].add_group("g2", ["g2"], store.deadline)
 
 
-async def test_a_new_incarnation_serves_only_when_all_groups_know_it() -> None:
-    """Otherwise, the clients of g3 could still be served by the old one."""
+async def test_new_incarnation_stays_waiting_until_all_groups_are_notified() -> None:
+    """Otherwise, the old incarnation could still serve the clients of g3."""
     store = await started()
     store.restore("new", store.backup("g2"))
     old = store.table
 
-    def cut_off_when_decided() -> bool:
+    def partition_g3_after_table_change() -> bool:
         store.cut_off = {"g2"} if store.table == old else {"g2", "g3"}
         return False
 
-    store.fails = cut_off_when_decided
+    store.fails = partition_g3_after_table_change
     with pytest.raises(RaftkvError, match=r"as soon as all of them respond.* g3"):
         await store.admins[HOME_GROUP_NAME].confirm_restore(
             store.deadline, replace=True, addresses={"g2": ["new"]}
         )
     await store.settle()
     assert status(store, "new") is GroupMembershipStatus.WAITING
-    store.fails, store.cut_off = lambda: False, set()
+    store.fails = lambda: False
+    store.cut_off = set()
     await store.settle()
     assert status(store, "new") is GroupMembershipStatus.MEMBER
 
 
 @pytest.mark.parametrize("name", [HOME_GROUP_NAME, "g2"])
-async def test_fencing_tokens_grow_if_a_shard_returns_from_a_group_that_was_replaced(name: str) -> None:
-    """The lost group had just begun to serve it, and the live one still has its frozen copy."""
+async def test_revisions_and_lease_ids_increase_when_shard_returns_from_replaced_group(name: str) -> None:
+    """The lost group had just started serving the shard, and the source still has its frozen copy."""
     store = await started()
     backup = store.backup(name)
     await store.admins[HOME_GROUP_NAME].move_shard(shard_of_key(b"g3"), name, store.deadline)
@@ -324,7 +327,7 @@ async def test_fencing_tokens_grow_if_a_shard_returns_from_a_group_that_was_repl
     assert (await store.execute(GrantLease(0, 60_000, key=b"g3"))).lease > lease
 
 
-async def test_an_empty_cluster_replaces_a_group_without_a_backup() -> None:
+async def test_empty_replacement_group_skips_past_lost_revisions_and_lease_ids() -> None:
     store = await started()
     lease = (await store.execute(GrantLease(0, 60_000, key=b"g2"))).lease
     token = (await store.execute(Put(b"g2", b"lost"))).revision
@@ -338,7 +341,7 @@ async def test_an_empty_cluster_replaces_a_group_without_a_backup() -> None:
 # -- the home cluster is replaced --------------------------------------------------------------------------
 
 
-async def test_a_restored_home_cluster_learns_what_has_changed_since() -> None:
+async def test_restored_home_cluster_adopts_groups_and_moves_newer_than_backup() -> None:
     store = await started()
     await store.execute(Put(b"leaves", b"in the backup"))
     backup = store.backup(HOME_GROUP_NAME)
@@ -358,7 +361,7 @@ async def test_a_restored_home_cluster_learns_what_has_changed_since() -> None:
     assert keys(store, HOME_GROUP_NAME) == [b"g1"]
 
 
-async def test_a_backup_that_is_older_than_the_shards_is_a_separate_store_until_it_takes_over() -> None:
+async def test_home_backup_from_before_sharding_adopts_groups_by_confirm_not_add_group() -> None:
     store = ShardedStore()
     for key in (b"stays", b"moves"):
         await store.services[HOME_GROUP_NAME].database.execute(
@@ -381,7 +384,7 @@ async def test_a_backup_that_is_older_than_the_shards_is_a_separate_store_until_
     assert keys(store, HOME_GROUP_NAME) == [b"stays"]
 
 
-async def test_an_unrelated_cluster_can_not_take_over() -> None:
+async def test_unrelated_cluster_cannot_take_over_as_home_cluster() -> None:
     store = await started()
     store.start("other", FakeService(cluster_id="other"))
     with pytest.raises(ChangeRefused, match="was not restored from the home cluster of these groups"):
@@ -398,22 +401,22 @@ async def test_confirm_does_not_treat_replaced_cluster_as_ancestor() -> None:
         )
 
 
-async def test_a_step_of_the_old_home_cluster_is_rejected_in_the_log() -> None:
-    """It may have been on its way when the new one read what the groups have."""
+async def test_group_rejects_step_from_replaced_home_cluster() -> None:
+    """The step may have been in flight while the new home cluster read the groups' state."""
     store = await started()
     old = store.table.home_cluster_id
     g2 = store.admins["g2"].rpc_handler
     store.restore(HOME_GROUP_NAME, store.backup(HOME_GROUP_NAME))
     await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline, replace=True)
-    (why,) = await g2.call(
+    (reason,) = await g2.call(
         "steps", old, [encode(steps.FreezeShard(shard_of_key(b"g2"), 9))], deadline=store.deadline
     )
-    assert "isn't a member of a store with that home cluster" in why
+    assert "isn't a member of a store with that home cluster" in reason
     assert store.owners(shard_of_key(b"g2")) == ["g2"]
 
 
-async def test_a_frozen_copy_is_deleted_although_its_shard_has_moved_again() -> None:
-    """The restored home cluster doesn't know of it. Its group could never be removed."""
+async def test_frozen_copy_unknown_to_restored_home_is_deleted_after_next_move() -> None:
+    """Otherwise, the group that holds the copy could never be removed."""
     store = await started()
     backup = store.backup(HOME_GROUP_NAME)
     mover = store.mover()
@@ -430,7 +433,7 @@ async def test_a_frozen_copy_is_deleted_although_its_shard_has_moved_again() -> 
 
 
 @pytest.mark.parametrize("calls", spread(range(4, 40, 3), 4))
-async def test_the_home_cluster_is_lost_at_any_moment_of_a_move(calls: int) -> None:
+async def test_home_cluster_restore_during_move_leaves_single_owner_and_all_keys(calls: int) -> None:
     store = await started()
     backup = store.backup(HOME_GROUP_NAME)
     await store.admins[HOME_GROUP_NAME].move_shard(shard_of_key(b"g2"), "g3", store.deadline)
@@ -452,7 +455,7 @@ async def test_the_home_cluster_is_lost_at_any_moment_of_a_move(calls: int) -> N
 
 @pytest.mark.parametrize("replace", [True, False])
 @pytest.mark.parametrize("seed", spread(range(4), 4))
-async def test_a_confirmation_that_fails_is_repeated(seed: int, replace: bool) -> None:
+async def test_confirm_succeeds_on_retry_after_connection_failures(seed: int, replace: bool) -> None:
     rng = Random(seed)
     store = await started()
     for name, backup in backups(store).items():
@@ -466,8 +469,8 @@ async def test_a_confirmation_that_fails_is_repeated(seed: int, replace: bool) -
     assert_whole(store, COPY, "copy of g2", "copy of g3")
 
 
-async def test_if_several_backups_have_a_shard_the_latest_owner_gets_it() -> None:
-    """All groups are restored, each from another moment."""
+async def test_shard_present_in_several_backups_goes_to_latest_owner() -> None:
+    """Each group is restored from a different point in time."""
     store = await started()
     saved = {}
     for name in ("g3", "g2", HOME_GROUP_NAME):
@@ -493,7 +496,7 @@ async def put_user(store: ShardedStore, name: str) -> None:
     await accounts.put_user(name, roles=[], password_hash="", deadline=store.deadline)
 
 
-async def test_after_a_restore_all_groups_have_the_accounts_of_the_backup() -> None:
+async def test_confirm_resets_accounts_of_all_groups_to_home_backup() -> None:
     store = await started()
     await store.services[HOME_GROUP_NAME].database.accounts.set_auth_required(store.deadline)
     await put_user(store, "early")
@@ -510,7 +513,7 @@ async def test_after_a_restore_all_groups_have_the_accounts_of_the_backup() -> N
         assert store.services[name].database.accounts.auth_required
 
 
-async def test_a_change_of_accounts_names_the_groups_that_lack_it() -> None:
+async def test_account_sync_reports_unreachable_group_which_catches_up_later() -> None:
     store = await started()
     await put_user(store, "shop")
     assert await store.admins[HOME_GROUP_NAME].copy_accounts_to_groups(store.deadline) == []
@@ -523,10 +526,10 @@ async def test_a_change_of_accounts_names_the_groups_that_lack_it() -> None:
     assert users(store, "g3") == []
 
 
-async def test_two_copies_of_the_accounts_that_arrive_together_are_not_mixed(
+async def test_concurrent_account_syncs_leave_only_newest_version(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The later one differs from what the group had only in another user."""
+    """The newer version differs from the group's previous accounts only in the user "other"."""
     store = await started()
     copies = []
     home = store.admins[HOME_GROUP_NAME].rpc_handler
@@ -544,8 +547,8 @@ async def test_two_copies_of_the_accounts_that_arrive_together_are_not_mixed(
 
     monkeypatch.setattr(g2, "propose", propose_later)
     for order in (reversed(copies), copies):
-        own = store.admins["g2"].rpc_handler
-        await asyncio.gather(*(own.call("keep", *copy, deadline=store.deadline) for copy in order))
+        handler = store.admins["g2"].rpc_handler
+        await asyncio.gather(*(handler.call("keep", *copy, deadline=store.deadline) for copy in order))
         assert users(store, "g2") == ["other"]
 
 
@@ -553,7 +556,7 @@ async def test_two_copies_of_the_accounts_that_arrive_together_are_not_mixed(
 
 
 @pytest.mark.parametrize("is_reached", [True, False])
-async def test_a_removed_group_serves_no_client_until_it_is_added_again(is_reached: bool) -> None:
+async def test_removed_group_fails_membership_check_until_added_again(is_reached: bool) -> None:
     store = await started()
     await move(store, b"g2", HOME_GROUP_NAME)
     store.cut_off = set() if is_reached else {"g2"}
@@ -577,7 +580,7 @@ async def test_a_removed_group_serves_no_client_until_it_is_added_again(is_reach
 
 
 @pytest.mark.parametrize("name", [HOME_GROUP_NAME, "g2"])
-async def test_a_group_is_found_at_its_new_addresses(name: str) -> None:
+async def test_new_group_address_propagates_to_shard_table_of_other_group(name: str) -> None:
     store = await started()
     store.start("new", store.stop(name))
     await store.admins["new"].report_to_home_cluster()

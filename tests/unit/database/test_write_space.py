@@ -1,4 +1,4 @@
-"""How much clients may write before a node looks at the disks again."""
+"""Tests for ``DiskWriteBudget``, which limits writes between checks of free disk space."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ def taken_bytes(space: DiskWriteBudget, size_bytes: int, tries: int) -> int:
     return sum(size_bytes for _ in range(tries) if space.try_consume(size_bytes))
 
 
-def test_nothing_is_limited_before_the_first_look() -> None:
+def test_budget_is_unlimited_before_first_refill() -> None:
     assert taken_bytes(DiskWriteBudget(), 1 << 30, 100) == 100 << 30
 
 
 @pytest.mark.parametrize("nodes", [1, 3, 5])
-def test_a_burst_through_all_nodes_never_takes_more_than_is_free(nodes: int) -> None:
-    """Far more is offered in each round; each byte is stored three times, and each look is late."""
+def test_write_burst_on_all_nodes_uses_free_space_with_bounded_overshoot(nodes: int) -> None:
+    """Each round offers far more than fits. Each byte is stored three times, and free space data is stale."""
     free_bytes = before_bytes = 20_000_000
     spaces = [DiskWriteBudget() for _ in range(nodes)]
     for _ in range(100):
@@ -29,7 +29,7 @@ def test_a_burst_through_all_nodes_never_takes_more_than_is_free(nodes: int) -> 
     assert free_bytes < 1_000_000, "nearly all of it can be used"
 
 
-def test_what_is_not_written_yet_counts() -> None:
+def test_refill_subtracts_pending_writes_from_budget() -> None:
     space = DiskWriteBudget()
     space.refill(36_000, 3, 700, is_freeing=False)
     assert taken_bytes(space, 100, 100) == 300
@@ -38,7 +38,7 @@ def test_what_is_not_written_yet_counts() -> None:
     assert space.may_grow
 
 
-def test_a_value_larger_than_the_share_goes_alone() -> None:
+def test_oversized_write_is_admitted_then_blocks_writes_for_several_refills() -> None:
     space = DiskWriteBudget()
     space.refill(36_000, 3, 0, is_freeing=False)
     assert space.try_consume(5_000)
@@ -51,7 +51,7 @@ def test_a_value_larger_than_the_share_goes_alone() -> None:
 
 
 @pytest.mark.parametrize("is_freeing", [False, True])
-def test_full_disks_take_nothing(is_freeing: bool) -> None:
+def test_full_disk_rejects_writes_and_budget_may_grow_only_while_freeing_space(is_freeing: bool) -> None:
     space = DiskWriteBudget()
     space.refill(0, 3, 0, is_freeing=is_freeing)
     assert not space.try_consume(1)

@@ -1,4 +1,4 @@
-"""Each alert of ``deploy/alerts.yml`` is documented, and has a case for ``promtool``."""
+"""Tests that each alert in ``deploy/alerts.yml`` is documented and has a ``promtool`` test case."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ def alerts() -> set[str]:
     return {rule["alert"] for group in document["groups"] for rule in group["rules"]}
 
 
-def test_every_alert_has_a_runbook_entry() -> None:
+def test_every_alert_has_runbook_entry() -> None:
     runbook = section(read("docs/operations/troubleshooting.md"), "Alerts")
     assert set(re.findall(r"^\| `(\w+)` \|", runbook, re.MULTILINE)) == alerts()
 
 
-def test_every_alert_is_tested() -> None:
+def test_every_alert_is_named_in_promtool_tests() -> None:
     cases = read("tests/system/deploy/alerts_test.yml") + read("tests/system/deploy/test_alerts.py")
     assert set(re.findall(r'"(Raftkv\w+)"', cases)) == alerts()

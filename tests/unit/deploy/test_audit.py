@@ -1,4 +1,4 @@
-"""What ``scripts/lock --audit`` makes of pip-audit's answers."""
+"""Tests for how ``scripts/lock --audit`` reports pip-audit's results."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ UNKNOWN = {"name": "rich", "skip_reason": "not found"}
         ([UNKNOWN], UNCHECKED, "The vulnerability database doesn't know any package"),
     ],
 )
-def test_report(
+def test_audit_output_and_exit_code_distinguish_clean_vulnerable_and_unknown(
     packages: list[dict[str, Any]], code: int, said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert report(packages) == code

@@ -1,4 +1,4 @@
-"""``requirements.lock``, which ``scripts/lock`` writes, has the versions for development and the image."""
+"""Tests for ``requirements.lock``, in which ``scripts/lock`` pins versions for development and the image."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[3]
 LOCK = (ROOT / "requirements.lock").read_text()
 
 
-def test_the_locked_versions_are_those_that_raftkv_supports() -> None:
+def test_every_pyproject_requirement_is_pinned_to_allowed_version() -> None:
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
     project = settings["project"]
     groups = settings["dependency-groups"]
@@ -28,7 +28,9 @@ def test_the_locked_versions_are_those_that_raftkv_supports() -> None:
 
 
 @pytest.mark.parametrize(("name", "first_without_wheel"), [("bcrypt", "5.1"), ("cryptography", "49")])
-def test_only_intel_macs_get_older_versions(name: str, first_without_wheel: str) -> None:
+def test_intel_macs_get_older_bcrypt_and_cryptography_pins_than_linux(
+    name: str, first_without_wheel: str
+) -> None:
     pins = [Requirement(line) for line in re.findall(rf"^({name}==.*) \\", LOCK, re.MULTILINE)]
 
     def locked_version(system: str, machine: str) -> Version:
@@ -40,5 +42,6 @@ def test_only_intel_macs_get_older_versions(name: str, first_without_wheel: str)
     assert locked_version("linux", "x86_64") >= Version(first_without_wheel)
 
 
-def test_it_works_with_any_mirror() -> None:
+def test_lock_file_contains_no_urls() -> None:
+    """The file must work with any package mirror."""
     assert "://" not in LOCK

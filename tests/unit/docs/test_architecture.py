@@ -1,4 +1,4 @@
-"""``docs/internals/architecture.md`` lists the packages in the order of their layers."""
+"""Tests for the package table in ``docs/internals/architecture.md``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import tomllib
 from tests.support.pages import read, section
 
 
-def test_the_table_has_each_package_in_its_layer() -> None:
+def test_package_table_lists_all_packages_in_import_layer_order() -> None:
     layers = tomllib.loads(read("pyproject.toml"))["tool"]["importlinter"]["contracts"][0]["layers"]
     depths = {name: depth for depth, layer in enumerate(layers) for name in layer.split(" | ")}
     table = section(read("docs/internals/architecture.md"), "Packages")

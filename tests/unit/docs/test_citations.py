@@ -1,4 +1,4 @@
-"""The decision records, pages and rules that comments and pages cite exist."""
+"""Tests that the decision records, pages and rules cited in comments and docs exist."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ RECORDS = {int(path.name.partition("-")[0]) for path in DOCS.glob("decisions/[0-
 
 
 def texts() -> Iterator[Path]:
-    """The project's code, scripts and pages, except for this file."""
+    """Yield the paths of the project's code, scripts and pages, except for this file."""
     below = (path for folder in FOLDERS for path in (ROOT / folder).rglob("*"))
     for path in (*ROOT.iterdir(), *below):
         is_text = path.suffix in SUFFIXES or path.parent.name in (".ci", "scripts")
@@ -23,7 +23,7 @@ def texts() -> Iterator[Path]:
 
 
 def dead_citations(text: str) -> Iterator[str]:
-    """The citations of records and of pages for contributors that lead nowhere."""
+    """Yield the citations of decision records and internals pages that don't exist."""
     for number in re.findall(r"[Dd]ecision[\s#]+(\d+)", text):
         if int(number) not in RECORDS:
             yield f"decision {number}"
@@ -32,16 +32,18 @@ def dead_citations(text: str) -> Iterator[str]:
             yield page
 
 
-def test_cited_records_and_pages_exist() -> None:
-    assert [f"{path}: {each}" for path in texts() for each in dead_citations(path.read_text("utf-8"))] == []
+def test_cited_decision_records_and_internals_pages_exist() -> None:
+    assert [
+        f"{path}: {citation}" for path in texts() for citation in dead_citations(path.read_text("utf-8"))
+    ] == []
 
 
-def test_dead_citations_are_found() -> None:
+def test_citation_check_reports_missing_decision_and_page() -> None:
     text = "# See decision 1, docs/internals/wal.md, docs/internals/lost.md and decision\n# 9999."
     assert list(dead_citations(text)) == ["decision 9999", "docs/internals/lost.md"]
 
 
-def test_the_rules_that_consensus_cites_are_listed() -> None:
+def test_rules_cited_in_consensus_code_are_listed_on_conformance_page() -> None:
     code = "".join(path.read_text("utf-8") for path in (ROOT / "raftkv/consensus").glob("*.py"))
     cited = set(re.findall(r"\b[CELMRS]\d{1,2}\b", code))
     assert cited

@@ -1,4 +1,4 @@
-"""The figures beside etcd in the README are those of the benchmarks."""
+"""Tests for the README's comparison with etcd."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ FIGURE = r"\**([\d,]+)"
 
 def measured(row: str) -> list[str]:
     """Return the first two figures of a row of the benchmarks."""
-    found = re.search(
+    match = re.search(
         rf"^\| {re.escape(row)} \| {FIGURE}\** \| {FIGURE}", read("docs/reference/benchmarks.md"), re.M
     )
-    assert found is not None, row
-    return list(found.groups())
+    assert match is not None, row
+    return list(match.groups())
 
 
-def test_the_comparison_with_etcd_is_current() -> None:
+def test_readme_etcd_comparison_matches_benchmarks_page() -> None:
     table = section(read("README.md"), "Compared with etcd")
     shown = [list(row) for row in re.findall(rf"^\|[^|]+\| {FIGURE}[^|]*\| {FIGURE}", table, re.M)]
     assert shown == [

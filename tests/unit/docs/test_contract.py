@@ -1,4 +1,4 @@
-"""The contract suite covers its configurations, and is in step with the pages that make the promises."""
+"""Tests that the contract suite covers the supported configurations and the documented guarantees."""
 
 from __future__ import annotations
 
@@ -13,40 +13,42 @@ from tests.system.contract.configurations import BEFORE_EACH_COMMIT, IN_DEPTH, S
 from tests.system.contract.suite import PROMISES
 
 
-def test_every_supported_pair_is_run() -> None:
+def test_contract_suite_covers_every_supported_pair_of_options() -> None:
     def pairs(configurations: list[Configuration]) -> set[tuple[str, str]]:
-        return {pair for each in configurations for pair in combinations(each.values, 2)}
+        return {pair for config in configurations for pair in combinations(config.values, 2)}
 
     assert pairs(SUPPORTED) == pairs([*BEFORE_EACH_COMMIT, *IN_DEPTH])
 
 
-def test_each_python_client_is_run_over_both_carriers() -> None:
-    def carriers(configurations: list[Configuration]) -> set[tuple[str, bool]]:
-        return {(each.api, each.websocket) for each in configurations}
+def test_in_depth_suite_covers_every_supported_api_and_transport_pair() -> None:
+    def api_transport_pairs(configurations: list[Configuration]) -> set[tuple[str, bool]]:
+        return {(config.api, config.websocket) for config in configurations}
 
-    assert carriers(SUPPORTED) == carriers(IN_DEPTH)
+    assert api_transport_pairs(SUPPORTED) == api_transport_pairs(IN_DEPTH)
 
 
-def test_every_promise_is_run() -> None:
+def test_every_contract_check_applies_to_some_tested_configuration() -> None:
     assert not [
-        each.name for each in PROMISES if not any(map(each.applies, [*BEFORE_EACH_COMMIT, *IN_DEPTH]))
+        promise.name
+        for promise in PROMISES
+        if not any(map(promise.applies, [*BEFORE_EACH_COMMIT, *IN_DEPTH]))
     ]
 
 
 def rows(text: str) -> set[str]:
-    """The first cells of all tables, without their headings."""
+    """Return the first cell of every table row, except for header rows."""
     return set(re.findall(r"^\| (.+?) \|.*\n(?!\|-)", text, re.MULTILINE))
 
 
-@pytest.mark.parametrize("page", sorted({each.page for each in PROMISES}))
-def test_every_promise_cites_headings_of_its_page(page: str) -> None:
-    cited = {heading for each in PROMISES if each.page == page for heading in each.headings}
+@pytest.mark.parametrize("page", sorted({promise.page for promise in PROMISES}))
+def test_headings_and_rows_cited_by_contract_checks_exist(page: str) -> None:
+    cited = {heading for promise in PROMISES if promise.page == page for heading in promise.headings}
     assert cited - {*headings(read(page)), *rows(read(page))} == set()
 
 
-def test_every_row_of_the_guarantees_is_tested() -> None:
+def test_every_row_of_guarantees_page_is_mapped_to_test() -> None:
     text, _, rest = read(guarantees.PAGE.name).partition("## Unsupported combinations")
-    cited = {row for each in guarantees.PAGE.promises for row in each.headings}
+    cited = {row for promise in guarantees.PAGE.promises for row in promise.headings}
     assert rows(text) - cited == guarantees.TESTED_ELSEWHERE.keys()
     assert not [path for path in guarantees.TESTED_ELSEWHERE.values() if not (ROOT / path).exists()]
-    assert rows(rest) == {row for each in unsupported.PAGE.promises for row in each.headings}
+    assert rows(rest) == {row for promise in unsupported.PAGE.promises for row in promise.headings}

@@ -1,4 +1,4 @@
-"""The code that ``docs/internals/put.md`` quotes is in the functions that the page names."""
+"""Tests for the code excerpts in ``docs/internals/put.md``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ QUOTES = [quote for block in blocks(read("docs/internals/put.md"), "python") for
 
 
 def code_lines(text: str) -> list[str]:
-    """The lines without their indentation and comments."""
+    """Return the lines without indentation and trailing comments."""
     return [re.sub(r"\s+# .*", "", line).strip() for line in text.splitlines()]
 
 
@@ -22,14 +22,14 @@ def source_of(file: str, qualified_name: str) -> list[str]:
     text = read(f"raftkv/{file}")
     node: ast.AST = ast.parse(text)
     for name in qualified_name.split("."):
-        found = [each for each in ast.iter_child_nodes(node) if getattr(each, "name", None) == name]
-        assert found, f"{file} has no {qualified_name}"
-        node = found[-1]
+        definitions = [child for child in ast.iter_child_nodes(node) if getattr(child, "name", None) == name]
+        assert definitions, f"{file} has no {qualified_name}"
+        node = definitions[-1]
     return code_lines("\n".join(text.splitlines()[node.lineno - 1 : node.end_lineno]))
 
 
 @pytest.mark.parametrize("quote", QUOTES, ids=lambda quote: quote.split()[2])
-def test_the_quoted_lines_are_in_the_function_in_this_order(quote: str) -> None:
+def test_quoted_lines_appear_in_order_in_named_function(quote: str) -> None:
     header, *lines = code_lines(quote)
     file, name = header.removeprefix("# ").split(": ")
     remaining = iter(source_of(file, name))

@@ -1,4 +1,4 @@
-"""What "Raft in ten minutes" quotes is in the golden scripts, and its timings are the defaults."""
+"""Tests for the golden script excerpts and the timings in "Raft in ten minutes"."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ PAGE = read("docs/raft.md")
 EXCERPTS = re.findall(r'```text title="(.*?)"\n(.*?)```', PAGE, re.DOTALL)
 
 
-def test_every_block_names_its_script() -> None:
+def test_every_code_block_has_title_naming_source_script() -> None:
     assert len(EXCERPTS) == PAGE.count("```") / 2 > 0
 
 
 @pytest.mark.parametrize(("script", "excerpt"), EXCERPTS, ids=[script for script, _ in EXCERPTS])
-def test_an_excerpt_only_leaves_out_lines_where_it_says_so(script: str, excerpt: str) -> None:
+def test_excerpt_matches_golden_script_except_at_ellipses(script: str, excerpt: str) -> None:
     pattern = r"(?:.*\n)+".join(re.escape(part) for part in excerpt.split("...\n"))
     assert re.search(f"^{pattern}", read(script), re.MULTILINE), f"{script} has changed: update docs/raft.md"
 
 
-def test_the_timings_are_the_defaults() -> None:
+def test_documented_heartbeat_and_election_timeouts_match_defaults() -> None:
     timing = RaftTiming()
     text = " ".join(PAGE.split())
     assert f"every {timing.heartbeat_ms:g} ms" in text

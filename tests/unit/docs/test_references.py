@@ -1,4 +1,4 @@
-"""The tests, golden scripts, mutants and symbols that the documentation names exist."""
+"""Tests for the documentation's references to tests, golden scripts, mutants and symbols."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from tools.mutants.table import MUTANTS
 
 ROOT = Path(__file__).parents[3]
 
-# Pages name tests and golden scripts relative to one of these folders.
+# Pages name tests and golden scripts relative to one of these directories.
 FOLDERS = (ROOT, ROOT / "tests/unit/consensus", ROOT / "tests/unit/scripts")
 
 
 def exists(name: str) -> bool:
     """Whether there is such a ``file.py::test``, ``script.txt`` or ``mutant: name``."""
     if name.startswith("mutant: "):
-        return any(name == f"mutant: {each.name}" for each in MUTANTS)
+        return any(name == f"mutant: {mutant.name}" for mutant in MUTANTS)
     file, _, function = name.partition("::")
     texts = [path.read_text(encoding="utf-8") for folder in FOLDERS if (path := folder / file).is_file()]
     return any(not function or f"def {function}(" in text for text in texts)
@@ -33,7 +33,7 @@ def symbol_exists(name: str) -> bool:
 
 
 def missing(page: str) -> Iterator[str]:
-    """The names in ``page`` that refer to nothing. Symbols are those in the column Code, before Tests."""
+    """Yield the broken references in ``page``. Symbols are read from the Code column, before Tests."""
     names = re.findall(r"`(mutant: [^`]+|[\w/]+\.py::\w+|\w+/[\w/]+\.txt)`", page)
     yield from (name for name in names if not exists(name))
     for rows in re.findall(r"\| Code \| Tests \|\n((?:\|.*\n)+)", page):
@@ -42,13 +42,13 @@ def missing(page: str) -> Iterator[str]:
             yield from (name for name in symbols if not symbol_exists(name))
 
 
-def test_what_the_pages_name_exists() -> None:
+def test_tests_scripts_mutants_and_symbols_named_in_docs_exist() -> None:
     pages = sorted((ROOT / "docs").rglob("*.md"))
     assert pages
     assert [f"{page.name}: {name}" for page in pages for name in missing(page.read_text("utf-8"))] == []
 
 
-def test_names_of_nothing_are_found() -> None:
+def test_reference_check_reports_missing_tests_scripts_mutants_and_symbols() -> None:
     page = """
 | Rule | Code | Tests |
 |---|---|---|

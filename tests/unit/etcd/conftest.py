@@ -1,4 +1,4 @@
-"""A node in memory, with a client for JSON. Tests with grpcio or with etcd itself are system tests."""
+"""Fixtures for an in-memory node and a JSON gateway client. Tests with grpcio or etcd are system tests."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.virtual_time import MemoryLoop
 
 @pytest.fixture
 def node(loop: MemoryLoop, request: pytest.FixtureRequest) -> Iterator[RestNode]:
-    """Its parameter: other limits."""
+    """Start a node. An indirect parameter overrides its limits."""
     with etcd_node(loop, **getattr(request, "param", {})) as node:
         yield node
 

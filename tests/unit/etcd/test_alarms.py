@@ -1,4 +1,4 @@
-"""etcd's alarms, and the health that they affect."""
+"""Tests for the effect of etcd alarms on the health check."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from tests.support.api.node import RestNode
 from tests.support.etcd.servers import Server
 
 
-def test_sharding_ends_alarms(node: RestNode, gateway: Server) -> None:
-    """They couldn't be disarmed without etcd's API."""
+def test_alarm_stops_failing_health_check_once_store_is_sharded(node: RestNode, gateway: Server) -> None:
+    """A sharded store has no etcd API with which to disarm the alarm."""
     gateway.call("maintenance/alarm", action="ACTIVATE", alarm="CORRUPT")
     assert not gateway.is_healthy()
     execute_sharding_step(node.service.machine, "its id", steps.BeginSharding("g1", []))

@@ -1,4 +1,4 @@
-"""Compressed gRPC messages that are invalid, or too large."""
+"""Tests for invalid and oversized compressed gRPC messages."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ PUT = gzip.compress(b"\x0a\x01k")
 
 
 def code_of(node: RestNode, name: str, message: bytes, encoding: str = "gzip") -> int:
-    """The status of a call whose message is marked as compressed."""
+    """Send a message with the compressed flag set, and return the call's status code."""
     client = new_client()
     stream = begin_call(client, name, **{"grpc-encoding": encoding})
     client.send_data(stream, b"\1" + len(message).to_bytes(4) + message, end_stream=True)
@@ -26,12 +26,17 @@ def code_of(node: RestNode, name: str, message: bytes, encoding: str = "gzip") -
     raise AssertionError("the call has no status")
 
 
-def test_invalid_compression(node: RestNode) -> None:
-    assert [code_of(node, "Put", each) for each in (PUT, PUT[:-1], PUT + b"x", b"plain")] == [0, 13, 13, 13]
+def test_corrupt_gzip_and_unsupported_encodings_are_rejected(node: RestNode) -> None:
+    assert [code_of(node, "Put", message) for message in (PUT, PUT[:-1], PUT + b"x", b"plain")] == [
+        0,
+        13,
+        13,
+        13,
+    ]
     assert [code_of(node, "Put", PUT, encoding) for encoding in ("snappy", "identity")] == [12, 12]
 
 
-def test_decompression_is_bounded(node: RestNode) -> None:
+def test_decompression_is_bounded_by_size_limit_and_memory_budget(node: RestNode) -> None:
     assert code_of(node, "Authenticate", gzip.compress(bytes(100_000))) == 8  # it needs no credentials
     large = gzip.compress(bytes(32 << 20))
     tracemalloc.start()
@@ -41,5 +46,5 @@ def test_decompression_is_bounded(node: RestNode) -> None:
     finally:
         tracemalloc.stop()
     node.budget.adjust_used_bytes(1 << 40)
-    assert [code_of(node, "Put", each) for each in (PUT, gzip.compress(bytes(1 << 20)))] == [0, 14]
+    assert [code_of(node, "Put", message) for message in (PUT, gzip.compress(bytes(1 << 20)))] == [0, 14]
     node.budget.adjust_used_bytes(-1 << 40)

@@ -1,4 +1,4 @@
-"""Each row of "Differences from etcd" in docs/reference/etcd.md has a reason and a test."""
+"""Tests for the "Differences from etcd" table in docs/reference/etcd.md."""
 
 from __future__ import annotations
 
@@ -6,64 +6,82 @@ import re
 from pathlib import Path
 
 TESTS = Path(__file__).parents[2]
-# These are the names of each row's tests, by its first cell.
+# The names of each row's tests, keyed by the row's first cell.
 ROWS = {
     "history": [
-        "test_changes_expire_by_cluster_time_and_not_by_the_clock",
-        "test_an_imported_history_may_be_longer_for_a_while",
-        "test_a_watch_does_not_load_all_values_of_a_large_deletion",
+        "test_changes_expire_by_cluster_time_not_wall_clock",
+        "test_imported_history_may_exceed_change_limit_until_later_writes_trim_it",
+        "test_watch_replays_oversized_deletion_only_without_previous_values",
     ],
     "old revisions in a transaction that writes, HashKV and snapshots": [
-        "test_what_needs_the_history_in_memory"
+        "test_archived_revision_is_readable_but_compacted_for_write_txn_and_hashkv"
     ],
-    "large responses with old values": ["test_a_slow_client_cannot_keep_replaced_values_in_memory"],
-    "revisions after a restore": ["test_it_warns_of_revisions_beyond_32_bits"],
-    "deleting a range": ["test_the_documented_numbers_of_keys_are_deleted_at_once"],
-    "transactions": ["test_the_documented_limits_of_a_transaction"],
-    "keys of one lease": ["test_a_lease_has_no_more_keys_than_can_go_at_once"],
-    "a transaction that puts and deletes the same key": ["test_a_revision_changes_a_key_once"],
+    "large responses with old values": [
+        "test_slow_response_is_aborted_when_it_pins_too_many_compacted_values"
+    ],
+    "revisions after a restore": ["test_restore_warns_if_revision_exceeds_32_bits"],
+    "deleting a range": ["test_range_delete_work_budget_matches_documented_key_counts"],
+    "transactions": ["test_txn_is_limited_to_5000_operations_and_8_mib_of_writes"],
+    "keys of one lease": ["test_keys_per_lease_are_capped_so_expiry_fits_work_budget"],
+    "a transaction that puts and deletes the same key": [
+        "test_txn_that_puts_and_deletes_same_key_is_rejected"
+    ],
     "keys that are written or watched": [
-        "test_keys_are_limited",
-        "test_the_key_of_a_watch_is_limited",
-        "test_a_key_that_is_too_long_is_named",
-        "test_the_longest_key_fits_into_a_url",
+        "test_put_txn_and_lock_reject_oversized_key",
+        "test_watch_on_oversized_key_is_cancelled",
+        "test_import_fails_and_identifies_oversized_key",
+        "test_maximum_length_key_is_readable_through_rest_url",
     ],
     "numbers of leases, watches, connections and permissions": [
-        "test_a_user_has_a_share_of_streams_and_leases",
-        "test_idle_connections_are_only_closed_to_make_room",
-        "test_no_change_gives_a_user_too_many_permissions",
+        "test_stream_and_lease_limits_apply_per_user",
+        "test_idle_connection_is_closed_only_at_connection_limit",
+        "test_role_or_user_change_exceeding_permission_limit_is_rejected",
     ],
-    "names of users and roles": ["test_names_that_are_rejected"],
+    "names of users and roles": ["test_account_name_that_is_too_long_or_has_control_characters_is_rejected"],
     "permissions": [
-        "test_a_user_without_a_role_may_do_nothing",
-        "test_watches_end_with_their_permission",
+        "test_user_without_role_is_denied_every_method_except_authenticate",
+        "test_open_watch_is_closed_when_auth_is_enabled_or_role_is_revoked",
     ],
-    "a permission that is granted again, or for a range of one key": ["test_a_role_has_each_range_once"],
-    "requests that change nothing": ["test_requests_that_change_nothing"],
-    "invalid requests for locks and elections": ["test_an_invalid_unlock"],
-    "progress notifications": ["test_a_quiet_watch_reports_progress_with_each_heartbeat"],
+    "a permission that is granted again, or for a range of one key": [
+        "test_granting_equivalent_range_replaces_existing_permission"
+    ],
+    "requests that change nothing": [
+        "test_repeated_compact_at_zero_succeeds_and_campaign_returns_current_revision"
+    ],
+    "invalid requests for locks and elections": ["test_unlock_without_key_fails_with_invalid_argument"],
+    "progress notifications": ["test_idle_watch_reports_progress_on_each_heartbeat"],
     "a watcher that doesn't read": [
-        "test_a_watcher_that_does_not_read_is_paused",
-        "test_paused_watchers_have_a_share_of_the_memory",
+        "test_paused_watcher_receives_all_events_after_resuming_reads",
+        "test_paused_watchers_beyond_memory_share_are_closed",
     ],
-    "a response or snapshot that isn't read": ["test_a_client_that_opens_no_window_loses_its_response"],
-    "an observer of an election that is far behind": ["test_an_observer_outlasts_a_compaction"],
-    "logins with a password": ["test_logins_at_the_same_time_are_throttled"],
-    "a write with an unknown outcome, over JSON": ["test_only_unapplied_writes_are_repeated"],
-    "`member add`": ["test_the_cluster_names_a_new_member"],
-    "web pages and public host names, over JSON": ["test_web_pages_cannot_write"],
+    "a response or snapshot that isn't read": [
+        "test_response_is_aborted_if_client_never_opens_flow_control_window"
+    ],
+    "an observer of an election that is far behind": [
+        "test_lagging_election_observer_skips_to_latest_value_after_compaction"
+    ],
+    "logins with a password": ["test_concurrent_guesses_are_throttled_without_blocking_other_addresses"],
+    "a write with an unknown outcome, over JSON": [
+        "test_write_error_is_reported_as_retryable_only_if_write_was_not_applied"
+    ],
+    "`member add`": ["test_member_add_generates_node_id"],
+    "web pages and public host names, over JSON": [
+        "test_gateway_rejects_write_with_foreign_origin_or_host_header"
+    ],
     "API v2, Downgrade, etcd's other metrics": [
-        "test_what_is_not_served",
-        "test_the_metrics_of_etcds_alert_rules",
+        "test_v2_api_and_downgrade_are_not_served",
+        "test_node_exports_metrics_used_by_etcd_alert_rules",
     ],
-    "alarms": ["test_an_alarm_stops_only_etcds_api"],
-    "locks, elections and services of the REST API": ["test_locks_of_rest_are_separate_and_take_revisions"],
-    "leases of the REST API": ["test_one_store"],
-    "several groups": ["test_sharded_stores_are_rejected"],
+    "alarms": ["test_nospace_alarm_blocks_etcd_puts_but_not_rest_puts"],
+    "locks, elections and services of the REST API": [
+        "test_rest_lock_is_invisible_to_etcd_api_but_consumes_revision"
+    ],
+    "leases of the REST API": ["test_grpc_and_rest_apis_share_keys_and_leases"],
+    "several groups": ["test_etcd_leases_block_sharding_and_sharded_store_rejects_etcd_calls"],
 }
 
 
-def test_each_row_has_a_reason_and_a_test() -> None:
+def test_each_documented_etcd_difference_has_reason_and_existing_test() -> None:
     page = (TESTS.parent / "docs/reference/etcd.md").read_text()
     section = page.partition("\n## Differences from etcd\n")[2].partition("\n## ")[0]
     lines = [re.sub(r"\[(.*?)]\(.*?\)", r"\1", line) for line in section.splitlines() if line.startswith("|")]

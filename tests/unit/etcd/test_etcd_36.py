@@ -1,4 +1,4 @@
-"""What etcd 3.6 accepts and writes, but etcd 3.5 doesn't."""
+"""Tests for JSON forms and snapshot records that etcd 3.6 supports but etcd 3.5 doesn't."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from raftkv.state_machine.store.row import pack_row
 
 
 def read(name: str, written: str) -> Any:
-    kind = get_message_class_by_name("etcdserverpb.RangeRequest").DESCRIPTOR
-    return getattr(JsonCodec().decode(kind, f'{{"{name}": {written}}}'.encode()), name)
+    descriptor = get_message_class_by_name("etcdserverpb.RangeRequest").DESCRIPTOR
+    return getattr(JsonCodec().decode(descriptor, f'{{"{name}": {written}}}'.encode()), name)
 
 
 @pytest.mark.parametrize("written", ["+/8=", "+/8", "-_8=", "-_8"])
-def test_spellings_of_bytes(written: str) -> None:
+def test_json_bytes_accept_standard_and_url_safe_base64_with_optional_padding(written: str) -> None:
     assert read("key", f'"{written}"') == b"\xfb\xff"
 
 
-def test_spellings_of_numbers_are_read_exactly() -> None:
+def test_json_integers_in_decimal_or_exponent_form_are_parsed_exactly() -> None:
     for written in ("300.0", "3e2", '"3E+2"', '"300.00"', "3000e-1"):
         assert read("limit", written) == 300
     assert read("revision", "9007199254740993.0") == 9007199254740993
@@ -32,21 +32,23 @@ def test_spellings_of_numbers_are_read_exactly() -> None:
 
 @pytest.mark.parametrize(
     ("name", "written"),
-    [("limit", each) for each in ("1.5", "1e19", "1e400", "1e-400", '"1.0x"')]
-    + [("key", each) for each in ('"+_8="', '"Yg="', '"Y"')],
+    [("limit", text) for text in ("1.5", "1e19", "1e400", "1e-400", '"1.0x"')]
+    + [("key", text) for text in ('"+_8="', '"Yg="', '"Y"')],
 )
-def test_other_spellings_are_refused(name: str, written: str) -> None:
+def test_invalid_json_integers_and_base64_are_rejected(name: str, written: str) -> None:
     with pytest.raises(ValueError, match=r"unmarshal|invalid character|illegal base64"):
         read(name, written)
 
 
-def test_the_record_of_a_bumped_revision_is_no_key() -> None:
-    def at(revision: int) -> bytes:
+def test_snapshot_reader_does_not_treat_revision_bump_record_as_key() -> None:
+    def revision_key(revision: int) -> bytes:
         return revision.to_bytes(8) + b"_" + bytes(8)
 
     version = (2, 0, b"k", pack_row(b"v", 2, 2, 1, None, 0, 0))
-    pairs = [*encode_key_bucket([version]), (at(500), b"")]
-    writer = bolt.BoltWriter({KEY_BUCKET: pairs.copy, b"meta": [(b"scheduledCompactRev", at(500))].copy})
+    pairs = [*encode_key_bucket([version]), (revision_key(500), b"")]
+    writer = bolt.BoltWriter(
+        {KEY_BUCKET: pairs.copy, b"meta": [(b"scheduledCompactRev", revision_key(500))].copy}
+    )
     assert list(writer.lay_out_pages())
     snapshot = EtcdSnapshotReader(b"".join(writer.iter_pages()))
     assert (list(snapshot.iter_key_versions()), snapshot.compact_revision) == ([version], 500)

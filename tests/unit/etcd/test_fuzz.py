@@ -1,7 +1,8 @@
-"""What etcd's API parses before it knows the user: HTTP/2, gRPC, protobuf, JSON and WebSocket frames.
+"""Fuzz tests for input that the etcd API parses before authentication.
 
-Valid requests without credentials are changed at random. Nothing is written, no error is logged, all memory
-is freed (``conftest.node`` checks both), and the node keeps serving.
+This covers HTTP/2, gRPC, protobuf, JSON and WebSocket frames. Valid requests without credentials are mutated
+randomly. Nothing may be written, and the node must keep serving. ``conftest.node`` checks that no error is
+logged and that all memory is freed.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ def protobuf_of(name: str) -> bytes:
 
 
 def http2_of(name: str, authority: str) -> bytes:
-    """Everything after the preface. The headers come in two frames."""
+    """Encode the HTTP/2 frames after the preface, with the headers split across two frames."""
     fields = {":method": "POST", ":scheme": "http", ":authority": authority, ":path": METHODS[name].grpc_path}
     block = hpack.Encoder().encode(fields | {"content-type": "application/grpc", "token": "login.x"})
     message = b"\0" + len(protobuf_of(name)).to_bytes(4) + protobuf_of(name)
@@ -77,38 +78,38 @@ connections = st.one_of(
 
 @given(names, st.data())
 @examples(150)
-def test_messages_are_read_or_rejected(name: str, data: st.DataObject) -> None:
-    for form, given_ in ((ProtobufCodec(), mutated(st.just(protobuf_of(name)))), (JsonCodec(), documents)):
+def test_mutated_request_decodes_or_raises_value_error(name: str, data: st.DataObject) -> None:
+    for codec, strategy in ((ProtobufCodec(), mutated(st.just(protobuf_of(name)))), (JsonCodec(), documents)):
         with suppress(ValueError):
             assert (
-                form.decode(METHODS[name].request_type, data.draw(given_)).DESCRIPTOR
+                codec.decode(METHODS[name].request_type, data.draw(strategy)).DESCRIPTOR
                 is METHODS[name].request_type
             )
 
 
 @given(st.lists(documents, max_size=3).map(b"".join), st.integers(1, 40))
 @examples(100)
-def test_a_stream_is_split_the_same_however_it_arrives(data: bytes, size: int) -> None:
+def test_json_stream_splitting_is_independent_of_chunk_size(data: bytes, size: int) -> None:
     whole = JsonStreamSplitter()
-    in_pieces = JsonStreamSplitter()
-    found = [each for at in range(0, len(data), size) for each in in_pieces.feed(data[at : at + size])]
-    assert found == list(whole.feed(data))
-    assert b"".join(found) + in_pieces.buffer == data
+    chunked = JsonStreamSplitter()
+    messages = [message for at in range(0, len(data), size) for message in chunked.feed(data[at : at + size])]
+    assert messages == list(whole.feed(data))
+    assert b"".join(messages) + chunked.buffer == data
 
 
 @given(http2, st.integers(1, 40))
 @examples(150)
-def test_headers_are_repaired_the_same_however_they_arrive(data: bytes, size: int) -> None:
-    def passed_on(size: int) -> bytes | None:
-        repair = AuthorityHeaderRewriter()
+def test_authority_header_rewriting_is_independent_of_chunk_size(data: bytes, size: int) -> None:
+    def rewrite(size: int) -> bytes | None:
+        rewriter = AuthorityHeaderRewriter()
         sent = PREFACE + data
-        pieces = (sent[at : at + size] for at in range(0, len(sent), size))
+        chunks = (sent[at : at + size] for at in range(0, len(sent), size))
         try:
-            return b"".join([repair.feed(each) if repair.is_needed else each for each in pieces])
+            return b"".join([rewriter.feed(chunk) if rewriter.is_needed else chunk for chunk in chunks])
         except ValueError:
             return None
 
-    assert passed_on(size) == passed_on(1 << 20)
+    assert rewrite(size) == rewrite(1 << 20)
 
 
 @pytest.fixture
@@ -125,7 +126,9 @@ def secured(gateway: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
 @pytest.mark.deep
 @given(connections)
 @examples(150)
-def test_strangers_do_no_harm(node: RestNode, secured: Server, data: bytes) -> None:
+def test_fuzzed_unauthenticated_input_leaves_node_healthy_and_store_unchanged(
+    node: RestNode, secured: Server, data: bytes
+) -> None:
     revision = node.store.revision
     with node.loop.connect(node.port) as connection:
         connection.sendall(data)

@@ -1,4 +1,4 @@
-"""``raftkv import`` says when the copy is less protected than its source."""
+"""Tests for the warnings of ``raftkv import`` when the target is less secure than the source."""
 
 from __future__ import annotations
 
@@ -21,5 +21,7 @@ OPEN = SecuritySettings(requires_credentials=False, requires_certificates=False,
         (SecuritySettings(False), SecuritySettings(False, True, True), []),
     ],
 )
-def test_what_is_lost(etcd: SecuritySettings, copy: SecuritySettings, advice: list[str]) -> None:
-    assert [each.split()[-1] for each in find_security_downgrades(etcd, copy)] == advice
+def test_security_downgrade_warning_names_missing_tls_or_client_cert_option(
+    etcd: SecuritySettings, copy: SecuritySettings, advice: list[str]
+) -> None:
+    assert [warning.split()[-1] for warning in find_security_downgrades(etcd, copy)] == advice

@@ -1,4 +1,4 @@
-"""etcd's API on a node that learns during a call that the store is sharded."""
+"""Tests for the etcd API on a node that learns during a call that the store is sharded."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.etcd.servers import Server
 
 
 @pytest.mark.parametrize("path", ["lease/leases", "lease/timetolive", "auth/user/delete"])
-def test_call_is_rejected_after_catching_up(
+def test_call_is_rejected_if_read_barrier_reveals_sharded_store(
     node: RestNode, gateway: Server, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
     async def catch_up(deadline: float) -> None:

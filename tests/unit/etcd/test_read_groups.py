@@ -1,4 +1,4 @@
-"""``Range`` calls that arrive together share a barrier and a task, and no client can tell."""
+"""Tests for read batching: concurrent ``Range`` calls transparently share a read barrier and a task."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ RANGE = METHODS["Range"]
 
 
 class Reader:
-    """A connection to a node whose ``barriers`` only end when the test says so."""
+    """A connection to a node whose read ``barriers`` are completed manually by the test."""
 
     def __init__(self, node: RestNode, socket: Any) -> None:
         self.node = node
@@ -40,7 +40,7 @@ class Reader:
         return self.barriers[-1]
 
     def send(self, *requests: dict[str, Any]) -> list[int]:
-        """Send the calls together, and let the node begin them. Returns their streams."""
+        """Send the calls together, let the node start them, and return their stream IDs."""
         streams = []
         for request in requests:
             data = get_message_class(RANGE.request_type)(**request).SerializeToString()
@@ -54,7 +54,7 @@ class Reader:
         self.node.loop.skip(0.05)
 
     def code(self, stream: int) -> int:
-        """Wait for the end of the call."""
+        """Wait for the call to finish, and return its status code."""
         while stream not in self._codes:
             self.client.receive_data(self.socket.recv(1 << 16))
             for event in self.client.events():
@@ -70,7 +70,7 @@ class Reader:
         return get_message_class(RANGE.response_type).FromString(self._bodies[stream][5:])
 
     def values(self, stream: int) -> list[bytes]:
-        return [each.value for each in self.response(stream).kvs]
+        return [kv.value for kv in self.response(stream).kvs]
 
     def counted(self, code: str) -> int:
         return self.node.service.metrics.etcd_calls[RANGE.grpc_path, "unary", code]
@@ -90,7 +90,7 @@ A = {"key": b"a"}
 B = {"key": b"b"}
 
 
-def test_calls_share_a_barrier_and_keep_their_results(reader: Reader) -> None:
+def test_batched_reads_share_one_barrier_and_get_separate_results(reader: Reader) -> None:
     streams = reader.send(A, B, {"key": b"c"}, {**A, "range_end": b"z"}, {**A, "revision": 99})
     assert (len(reader.barriers), reader.counted("OK"), reader.node.is_idle) == (1, 0, False)
     reader.barriers[0].set_result(None)
@@ -99,7 +99,7 @@ def test_calls_share_a_barrier_and_keep_their_results(reader: Reader) -> None:
     assert (len(reader.barriers), reader.counted("OK"), reader.counted("OutOfRange")) == (1, 4, 1)
 
 
-def test_a_bug_in_the_barrier_fails_and_counts_each_call(reader: Reader) -> None:
+def test_unexpected_barrier_exception_is_logged_and_fails_each_batched_read(reader: Reader) -> None:
     streams = reader.send(A, B)
     with capture_logs() as lines:
         reader.barriers[0].set_exception(RuntimeError("a bug"))
@@ -108,41 +108,44 @@ def test_a_bug_in_the_barrier_fails_and_counts_each_call(reader: Reader) -> None
     assert reader.node.service.metrics.errors == {"internal": 2}
 
 
-def test_a_later_call_needs_a_later_barrier(reader: Reader) -> None:
-    [first], [second] = reader.send(A), reader.send(A)
+def test_later_read_waits_for_new_barrier_and_sees_newer_state(reader: Reader) -> None:
+    [first] = reader.send(A)
+    [second] = reader.send(A)
     reader.barriers[0].set_result(None)
     assert reader.values(first) == [b"1"]
     reader.node.store.put(b"a", b"new", None)
     reader.node.service.term += 1
     reader.barriers[1].set_result(None)
     assert reader.values(second) == [b"new"]
-    headers = [reader.response(each).header for each in (first, second)]
-    assert [(each.revision, each.raft_term) for each in headers] == [(2, 2), (3, 3)]
+    headers = [reader.response(stream).header for stream in (first, second)]
+    assert [(header.revision, header.raft_term) for header in headers] == [(2, 2), (3, 3)]
 
 
-def test_calls_that_need_no_quorum_do_not_wait(reader: Reader) -> None:
+def test_serializable_and_invalid_reads_do_not_wait_for_barrier(reader: Reader) -> None:
     waiting, local, invalid = reader.send(A, {**B, "serializable": True}, {})
     assert (reader.values(local), reader.code(invalid)) == ([b"2"], StatusCode.INVALID_ARGUMENT)
     reader.barriers[0].set_result(None)
     assert reader.values(waiting) == [b"1"]
 
 
-def test_each_call_gets_the_error_of_the_barrier(reader: Reader) -> None:
+def test_barrier_without_quorum_fails_each_batched_read_as_unavailable(reader: Reader) -> None:
     streams = reader.send(A, B)
     reader.barriers[0].set_exception(NoQuorum("no majority"))
     assert list(map(reader.code, streams)) == [StatusCode.UNAVAILABLE] * 2
     assert (len(reader.barriers), reader.counted("Unavailable")) == (1, 2)
 
 
-def test_a_node_that_stops_rejects_each_call(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(deadline: float) -> None:
+def test_shutdown_fails_each_batched_read_as_unavailable(
+    reader: Reader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def reject(deadline: float) -> None:
         raise ShuttingDown("this node is stopping")
 
-    monkeypatch.setattr(reader.node.service, "read_barrier", refuse)
+    monkeypatch.setattr(reader.node.service, "read_barrier", reject)
     assert list(map(reader.code, reader.send(A, B))) == [StatusCode.UNAVAILABLE] * 2
 
 
-def test_credentials_that_are_required_meanwhile_are_checked(reader: Reader) -> None:
+def test_anonymous_read_is_rejected_if_auth_is_enabled_during_barrier(reader: Reader) -> None:
     [stream] = reader.send(A)
     accounts = reader.node.service.database.accounts
     accounts.auth_required = True
@@ -154,7 +157,7 @@ def test_credentials_that_are_required_meanwhile_are_checked(reader: Reader) -> 
     assert (reader.code(reader.send(A)[0]), len(reader.barriers)) == (StatusCode.INVALID_ARGUMENT, 1)
 
 
-def test_a_cancelled_call_ends_at_once_and_alone(reader: Reader) -> None:
+def test_cancelled_read_finishes_immediately_without_affecting_batch(reader: Reader) -> None:
     cancelled, other = reader.send(A, B)
     reader.client.reset_stream(cancelled)
     reader.flush()
@@ -164,7 +167,9 @@ def test_a_cancelled_call_ends_at_once_and_alone(reader: Reader) -> None:
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
-def test_a_call_that_waits_for_its_client_holds_up_no_other(reader: Reader, *, is_cancelled: bool) -> None:
+def test_large_read_stalled_by_flow_control_does_not_block_batch(
+    reader: Reader, *, is_cancelled: bool
+) -> None:
     reader.node.store.put(b"large", value := bytes(2 * MAX_UNRESERVED_BYTES), None)
     large, *others = reader.send({"key": b"large"}, A, B)
     reader.barriers[0].set_result(None)
@@ -179,26 +184,28 @@ def test_a_call_that_waits_for_its_client_holds_up_no_other(reader: Reader, *, i
     assert (list(map(reader.values, others)), len(reader.barriers)) == ([[b"1"], [b"2"]], 1)
 
 
-def test_a_call_that_is_aborted_while_it_runs_cancels_no_other(
+def test_read_aborted_during_execution_does_not_cancel_rest_of_batch(
     reader: Reader, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     database = reader.node.service.database
     reader.node.store.put(b"large", value := bytes(2 * MAX_UNRESERVED_BYTES), None)
     first, second = reader.send(A, {"key": b"large"})
-    item = database.get_local
+    get_local = database.get_local
     call = reader.node.connections[0].calls[first]
 
     def abort_first(key: bytes, revision: int) -> Any:
         if key == b"a":
             call.abort(GrpcError(StatusCode.UNAVAILABLE, "aborted"))
-        return item(key, revision)
+        return get_local(key, revision)
 
     monkeypatch.setattr(database, "get_local", abort_first)
     reader.barriers[0].set_result(None)
     assert reader.values(second) == [value]
 
 
-def test_only_so_many_calls_wait_in_groups(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reads_beyond_batching_limit_get_separate_barriers(
+    reader: Reader, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(read_batcher, "MAX_BATCHED_READS", 3)
     streams = reader.send(A, A) + reader.send(A, A, A)
     assert len(reader.barriers) == 4
@@ -207,7 +214,7 @@ def test_only_so_many_calls_wait_in_groups(reader: Reader, monkeypatch: pytest.M
     assert list(map(reader.values, streams)) == [[b"1"]] * 5
 
 
-def test_without_a_leader_each_call_is_checked_first(reader: Reader) -> None:
+def test_read_requiring_leader_fails_before_barrier_on_stale_node(reader: Reader) -> None:
     reader.node.service.staleness = 5_000
     stream = begin_call(reader.client, "Range", hasleader="true")
     reader.client.send_data(stream, b"\0\0\0\0\3\x0a\1a", end_stream=True)
@@ -215,7 +222,7 @@ def test_without_a_leader_each_call_is_checked_first(reader: Reader) -> None:
     assert (reader.code(stream), reader.barriers) == (StatusCode.UNAVAILABLE, [])
 
 
-def test_all_responses_can_share_an_encoded_header() -> None:
+def test_cached_header_encoding_matches_protobuf_for_every_response_type() -> None:
     encode = ProtobufCodec().encode
     header = {"revision": 1}
     for method in METHODS.values():

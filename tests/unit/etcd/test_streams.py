@@ -1,4 +1,7 @@
-"""Calls and streams that etcd keeps stay open, because many clients never resume them (decision 71)."""
+"""Tests for long-running etcd calls and streams during outages, backpressure, shutdown and auth changes.
+
+They must stay open whenever etcd's do, because many clients never resume them (decision 71).
+"""
 
 from __future__ import annotations
 
@@ -69,7 +72,8 @@ def put(node: RestNode, size_bytes: int = 1) -> int:
 @contextmanager
 def outage(node: RestNode, staleness_ms: float | None = 60_000) -> Iterator[None]:
     service = node.service
-    service.staleness, service.barrier_error = staleness_ms, NoQuorum("there is no leader")
+    service.staleness = staleness_ms
+    service.barrier_error = NoQuorum("there is no leader")
     yield
     service.staleness = 0
     service.barrier_error = None
@@ -89,7 +93,7 @@ def join_queue(node: RestNode, gateway: Server, call: Call, name: str, **metadat
 
 
 @over_both
-def test_a_watch_outlasts_an_outage(
+def test_watch_delivers_events_after_quorum_outage(
     loop: MemoryLoop, node: RestNode, gateway: Server, over_grpc: bool
 ) -> None:
     with watching(node, gateway, over_grpc) as revisions:
@@ -100,7 +104,7 @@ def test_a_watch_outlasts_an_outage(
 
 
 @pytest.mark.parametrize("staleness_ms", [100, 60_000])
-def test_watches_are_created_and_cancelled_during_an_outage(
+def test_watches_can_be_created_and_cancelled_without_quorum(
     node: RestNode, call: Call, staleness_ms: float
 ) -> None:
     with outage(node, staleness_ms):
@@ -112,8 +116,10 @@ def test_watches_are_created_and_cancelled_during_an_outage(
     assert stream.next().events
 
 
-def test_a_node_that_never_had_a_leader_says_so(loop: MemoryLoop, node: RestNode, call: Call) -> None:
-    """It was restarted while it was cut off. The client has asked for an error, to try another node."""
+def test_watch_requiring_leader_is_closed_on_node_that_never_had_leader(
+    loop: MemoryLoop, node: RestNode, call: Call
+) -> None:
+    """The node restarted while partitioned. The client requested an error, so it can try another node."""
     with outage(node, staleness_ms=None):
         stream = call("Watch", WATCH, hasleader="true")
         assert stream.next().created
@@ -123,7 +129,7 @@ def test_a_node_that_never_had_a_leader_says_so(loop: MemoryLoop, node: RestNode
 
 
 @pytest.mark.parametrize(("leader", "code"), [(None, "no_quorum"), ("n2", "timeout")])
-def test_a_node_that_is_only_behind_counts_no_lack_of_a_quorum(
+def test_rejected_watch_counts_as_timeout_with_leader_and_no_quorum_without(
     node: RestNode, call: Call, leader: NodeId | None, code: str
 ) -> None:
     node.service.leader = leader
@@ -132,10 +138,9 @@ def test_a_node_that_is_only_behind_counts_no_lack_of_a_quorum(
     assert node.service.metrics.errors == {code: 1}
 
 
-def test_a_lock_call_outlasts_an_outage(
+def test_lock_released_during_quorum_outage_is_granted_after_recovery(
     loop: MemoryLoop, node: RestNode, gateway: Server, call: Call
 ) -> None:
-    """... even if its turn comes just before."""
     waiter = join_queue(node, gateway, call, "Lock", hasleader="true")
     with outage(node):
         gateway.call("lock/unlock", key=b"job/1")
@@ -143,10 +148,10 @@ def test_a_lock_call_outlasts_an_outage(
     assert waiter.next().key == b"job/2"
 
 
-def test_a_lock_call_outlasts_an_overload(
+def test_lock_call_succeeds_after_transient_read_overload(
     loop: MemoryLoop, node: RestNode, gateway: Server, call: Call
 ) -> None:
-    """Its turn has come, so an error would hide that it has the lock."""
+    """The caller is first in the queue, so an error would hide that it holds the lock."""
     waiter = join_queue(node, gateway, call, "Lock")
     node.service.barrier_error = TooManyRequests("too many reads are waiting")
     gateway.call("lock/unlock", key=b"job/1")
@@ -155,7 +160,7 @@ def test_a_lock_call_outlasts_an_overload(
     assert waiter.next().key == b"job/2"
 
 
-def test_how_long_calls_wait_for_a_quorum(node: RestNode, gateway: Server, call: Call) -> None:
+def test_put_and_keepalive_use_7_second_quorum_timeout(node: RestNode, gateway: Server, call: Call) -> None:
     node.service.timeouts_ms.clear()
     call("Put", {"key": b"k"}).next()
     gateway.call("kv/put", key=b"k")
@@ -168,7 +173,7 @@ def test_how_long_calls_wait_for_a_quorum(node: RestNode, gateway: Server, call:
 
 @over_both
 @pytest.mark.parametrize(("count", "size_bytes"), [(1, 100_000), (60, 10_000), (4, 300_000)])
-def test_a_watcher_that_does_not_read_is_paused(
+def test_paused_watcher_receives_all_events_after_resuming_reads(
     *, loop: MemoryLoop, node: RestNode, gateway: Server, over_grpc: bool, count: int, size_bytes: int
 ) -> None:
     with watching(node, gateway, over_grpc) as revisions:
@@ -181,7 +186,7 @@ def test_a_watcher_that_does_not_read_is_paused(
 
 
 @over_both
-def test_a_paused_watcher_neither_delays_others_nor_ends_for_them(
+def test_paused_watcher_does_not_block_large_read_and_survives_memory_pressure(
     loop: MemoryLoop, node: RestNode, gateway: Server, over_grpc: bool
 ) -> None:
     pool = node.budget.client_pool
@@ -198,7 +203,7 @@ def test_a_paused_watcher_neither_delays_others_nor_ends_for_them(
 
 @over_both
 @pytest.mark.parametrize("node", [{"max_buffer_bytes": 10 * MIB}], indirect=True)
-def test_paused_watchers_have_a_share_of_the_memory(
+def test_paused_watchers_beyond_memory_share_are_closed(
     loop: MemoryLoop, node: RestNode, gateway: Server, over_grpc: bool
 ) -> None:
     with ExitStack() as stack:
@@ -210,7 +215,9 @@ def test_paused_watchers_have_a_share_of_the_memory(
 
 
 @pytest.mark.parametrize("node", [{"max_buffer_bytes": MIB // 2}], indirect=True)
-def test_paused_connections_have_a_share_of_the_memory(loop: MemoryLoop, node: RestNode, call: Call) -> None:
+def test_stalled_connections_with_buffered_events_beyond_memory_share_lose_watches(
+    loop: MemoryLoop, node: RestNode, call: Call
+) -> None:
     """No handler waits for these clients: each has less than 64 KiB left to read."""
     for _ in range(4):
         assert call("Watch", WATCH).next().created
@@ -220,10 +227,10 @@ def test_paused_connections_have_a_share_of_the_memory(loop: MemoryLoop, node: R
 
 
 @pytest.mark.parametrize("node", [{"max_buffer_bytes": 2 * MIB}], indirect=True)
-def test_the_requests_of_a_paused_stream_count_towards_the_share(
+def test_paused_stream_is_closed_when_queued_requests_exceed_memory_share(
     loop: MemoryLoop, node: RestNode, call: Call
 ) -> None:
-    """Otherwise a few such streams would use up the byte budget for good."""
+    """Otherwise, a few such streams would permanently exhaust the memory budget."""
     stream = call("Watch", WATCH)
     assert stream.next().created
     put(node, 150_000)
@@ -235,7 +242,7 @@ def test_the_requests_of_a_paused_stream_count_towards_the_share(
     assert (len(node.service.hub), node.budget.paused_stream_bytes) == (0, 0)
 
 
-def test_the_value_of_a_paused_observer_counts_towards_the_share(
+def test_value_held_by_paused_observer_counts_as_paused_stream_memory(
     loop: MemoryLoop, node: RestNode, gateway: Server, call: Call
 ) -> None:
     gateway.call("kv/put", key=b"job/1", value=bytes(500_000))
@@ -264,7 +271,7 @@ def newcomer(loop: MemoryLoop, other: Archived, tmp_path: Path) -> Iterator[Rest
 
 
 @pytest.mark.parametrize("first", [1, 2])
-def test_a_watch_waits_for_history_that_is_being_fetched(
+def test_watch_from_old_revision_waits_for_history_backfill(
     loop: MemoryLoop, newcomer: RestNode, other: Archived, first: int
 ) -> None:
     with loop.connect(newcomer.port) as socket:
@@ -274,16 +281,16 @@ def test_a_watch_waits_for_history_that_is_being_fetched(
         assert stream.next().created
         loop.skip(10)
         backfill = loop.call(fetching, newcomer.service, other)
-        values = [(each.prev_kv.value, each.kv.value) for each in stream.next().events]
+        values = [(event.prev_kv.value, event.kv.value) for event in stream.next().events]
     loop.call(backfill.cancel)
     assert values == [(b"", b"old"), (b"old", b"new")][first - 1 :]
 
 
 @pytest.mark.parametrize("has_begun", [False, True])
-def test_a_watch_of_rest_names_history_that_is_being_fetched(
+def test_rest_watch_reports_pending_backfill_instead_of_compaction(
     newcomer: RestNode, monkeypatch: pytest.MonkeyPatch, has_begun: bool
 ) -> None:
-    """After ``compacted``, its client wouldn't try another node."""
+    """After a ``compacted`` error, the client wouldn't try another node."""
     if has_begun:
         monkeypatch.setattr(NodeDatabase, "require_history_after", AsyncMock())
     with streamed(newcomer, "/v1/watch?key=k&from=1") as reply:
@@ -292,7 +299,9 @@ def test_a_watch_of_rest_names_history_that_is_being_fetched(
     assert (b"still fetching" in body, b"compacted" in body) == (True, False)
 
 
-def test_progress_is_only_reported_once_the_node_has_reached_all_watches(node: RestNode, call: Call) -> None:
+def test_progress_request_is_ignored_until_node_catches_up_with_all_watches(
+    node: RestNode, call: Call
+) -> None:
     seen = put(node) + 1
     stream = call("Watch", {"create_request": {"key": b"k", "start_revision": seen + 1}})
     stream.send({"progress_request": {}})
@@ -306,7 +315,7 @@ def test_progress_is_only_reported_once_the_node_has_reached_all_watches(node: R
 
 @pytest.fixture
 def blocked(loop: MemoryLoop, tmp_path: Path) -> Iterator[RestNode]:
-    """A node whose archive is blocked until its next write. Only that has the first versions of ``k``."""
+    """A node whose archive is blocked until its next write. Only the archive has old versions of ``k``."""
     other = Archived(tmp_path / "archive")
     other.run(Put(b"k", b"old"), Put(b"k", b"new"))
     other.trim()
@@ -324,7 +333,7 @@ OLD_VERSIONS = {"create_request": {"key": b"k", "start_revision": 1}}
 
 
 @pytest.mark.parametrize(("hasleader", "blocked_s"), [("false", 600), ("true", 20)])
-def test_a_watch_waits_for_a_blocked_archive(
+def test_watch_delivers_old_events_once_archive_is_unblocked(
     loop: MemoryLoop, blocked: RestNode, hasleader: str, blocked_s: int
 ) -> None:
     assert blocked.service.archive is not None
@@ -333,10 +342,12 @@ def test_a_watch_waits_for_a_blocked_archive(
         assert stream.next().created
         loop.skip(blocked_s)
         blocked.run(blocked.service.archive.flush())
-        assert [each.kv.value for each in stream.next().events] == [b"old", b"new"]
+        assert [event.kv.value for event in stream.next().events] == [b"old", b"new"]
 
 
-def test_a_client_that_wants_errors_can_resume_elsewhere(loop: MemoryLoop, blocked: RestNode) -> None:
+def test_watch_requiring_leader_fails_as_unavailable_if_archive_stays_blocked(
+    loop: MemoryLoop, blocked: RestNode
+) -> None:
     with loop.connect(blocked.port) as socket:
         stream = Stream(socket, "Watch", OLD_VERSIONS, hasleader="true")
         assert stream.next().created
@@ -345,7 +356,9 @@ def test_a_client_that_wants_errors_can_resume_elsewhere(loop: MemoryLoop, block
         assert stream.next() is None
 
 
-def test_a_watch_that_waits_for_the_archive_holds_up_no_other(loop: MemoryLoop, blocked: RestNode) -> None:
+def test_watch_waiting_for_archive_does_not_block_new_watch_on_same_stream(
+    loop: MemoryLoop, blocked: RestNode
+) -> None:
     with loop.connect(blocked.port) as socket:
         stream = Stream(socket, "Watch", OLD_VERSIONS)
         assert stream.next().created
@@ -353,12 +366,12 @@ def test_a_watch_that_waits_for_the_archive_holds_up_no_other(loop: MemoryLoop, 
         loop.skip(1)
         stream.send({"create_request": {"key": b"other"}})
 
-        # An answer about the progress would come first, and be wrong.
+        # A progress response would arrive first, and would be wrong.
         assert stream.next().created
 
 
 @pytest.mark.parametrize("has_begun", [False, True])
-def test_a_watch_of_rest_names_a_blocked_archive(
+def test_rest_watch_reports_blocked_archive_instead_of_compaction(
     blocked: RestNode, monkeypatch: pytest.MonkeyPatch, has_begun: bool
 ) -> None:
     if has_begun:
@@ -369,7 +382,7 @@ def test_a_watch_of_rest_names_a_blocked_archive(
     assert (b"because it is locked" in body, b"compacted" in body) == (True, False)
 
 
-def test_a_watch_that_waits_for_history_keeps_the_compacted_revision(
+def test_watch_awaiting_backfill_still_delivers_event_at_compaction_revision(
     loop: MemoryLoop, node: RestNode, gateway: Server, call: Call, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node gets a snapshot just after it has created the watch."""
@@ -385,7 +398,9 @@ def test_a_watch_that_waits_for_history_keeps_the_compacted_revision(
     assert [event.kv.mod_revision for event in stream.next().events] == [revision]
 
 
-def test_an_observer_outlasts_a_compaction(node: RestNode, gateway: Server, call: Call) -> None:
+def test_lagging_election_observer_skips_to_latest_value_after_compaction(
+    node: RestNode, gateway: Server, call: Call
+) -> None:
     gateway.call("kv/put", key=b"job/1", value=b"first")
     observer = call("Observe", {"name": b"job"})
     assert observer.next().kv.value == b"first"
@@ -395,11 +410,11 @@ def test_an_observer_outlasts_a_compaction(node: RestNode, gateway: Server, call
     assert [observer.next().kv.value for _ in range(2)] == [bytes(200_000), b"last"]
 
 
-# -- an orderly stop ---------------------------------------------------------------------------------------
+# -- graceful shutdown -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", ["Lock", "Campaign"])
-def test_a_call_that_a_stop_ends_leaves_the_queue(
+def test_graceful_shutdown_ends_lock_wait_and_deletes_queue_key(
     node: RestNode, gateway: Server, call: Call, name: str
 ) -> None:
     waiter = join_queue(node, gateway, call, name)
@@ -408,7 +423,9 @@ def test_a_call_that_a_stop_ends_leaves_the_queue(
     assert waiter.next() is None
 
 
-def test_a_call_whose_turn_comes_during_a_stop_succeeds(node: RestNode, gateway: Server, call: Call) -> None:
+def test_lock_call_at_head_of_queue_succeeds_during_graceful_shutdown(
+    node: RestNode, gateway: Server, call: Call
+) -> None:
     waiter = join_queue(node, gateway, call, "Lock")
     with outage(node):
         gateway.call("lock/unlock", key=b"job/1")
@@ -417,7 +434,7 @@ def test_a_call_whose_turn_comes_during_a_stop_succeeds(node: RestNode, gateway:
 
 
 @over_both
-def test_a_stop_ends_a_paused_watcher(
+def test_graceful_shutdown_closes_paused_watcher_and_frees_memory(
     loop: MemoryLoop, node: RestNode, gateway: Server, over_grpc: bool
 ) -> None:
     with watching(node, gateway, over_grpc):
@@ -439,7 +456,9 @@ def log_in(gateway: Server, monkeypatch: pytest.MonkeyPatch) -> Callable[..., An
     return partial(gateway.call, "auth/authenticate", name="root")
 
 
-def test_a_watch_outlasts_its_login(node: RestNode, gateway: Server, log_in: Callable[..., Any]) -> None:
+def test_watch_keeps_delivering_after_auth_token_expires(
+    node: RestNode, gateway: Server, log_in: Callable[..., Any]
+) -> None:
     gateway.token = log_in(password="right")["token"]
     with watching(node, gateway, over_grpc=False) as revisions:
         node.service.time_ms += MAX_TOKEN_IDLE_MS + 1
@@ -449,10 +468,10 @@ def test_a_watch_outlasts_its_login(node: RestNode, gateway: Server, log_in: Cal
 
 
 @over_both
-def test_a_paused_watcher_ends_with_its_credentials(
+def test_password_change_closes_paused_watcher_and_frees_memory(
     loop: MemoryLoop, node: RestNode, gateway: Server, log_in: Callable[..., Any], over_grpc: bool
 ) -> None:
-    """Otherwise nobody could take its memory and its connection away."""
+    """Otherwise, an operator couldn't reclaim the watcher's memory and connection."""
     gateway.token = log_in(password="right")["token"]
     with watching(node, gateway, over_grpc):
         put(node, MIB)
@@ -464,10 +483,10 @@ def test_a_paused_watcher_ends_with_its_credentials(
 
 @pytest.mark.parametrize("name", ["Lock", "Campaign"])
 @pytest.mark.parametrize("is_repeated", [False, True])
-def test_a_call_that_loses_its_permission_at_its_turn_frees_the_lock(
+def test_lock_call_losing_permission_fails_and_deletes_key_unless_preexisting(
     *, node: RestNode, gateway: Server, call: Call, log_in: Callable[..., Any], name: str, is_repeated: bool
 ) -> None:
-    """The key of an earlier call stays, because that call may have got the lock."""
+    """The key of an earlier call stays, because that call may have acquired the lock."""
     gateway.token = log_in(password="right")["token"]
     gateway.call("auth/role/add", name="jobs")
     gateway.call("auth/role/grant", name="jobs", perm={"permType": 2, "key": b"job/", "range_end": b"job0"})
@@ -488,7 +507,7 @@ def test_a_call_that_loses_its_permission_at_its_turn_frees_the_lock(
     assert ("kvs" in gateway.call("kv/range", key=b"job/2")) == is_repeated
 
 
-def test_a_remembered_password_cannot_be_guessed_faster(
+def test_login_throttling_also_rejects_cached_correct_password(
     loop: MemoryLoop, node: RestNode, log_in: Callable[..., Any]
 ) -> None:
     def rest_status() -> int:

@@ -1,4 +1,4 @@
-"""What entries may hold: two machines make the same of any of them, and ``raftkv wal`` shows any log."""
+"""Fuzz tests for log entry payloads, the ``raftkv wal`` commands and the lock file."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ ODD_CONDITIONS = [[2, [b"x"]], [2, "text"], [2, {"a": 1}], [4, [msgpack.ExtType(
 
 @given(st.lists(datas, max_size=8))
 @examples(60)
-def test_two_machines_stay_equal(entries: list[bytes]) -> None:
+def test_arbitrary_entries_apply_identically_on_two_state_machines(entries: list[bytes]) -> None:
     one = KvMachine()
     other = KvMachine()
     for time_ms, data in enumerate(entries):
@@ -65,8 +65,7 @@ def test_two_machines_stay_equal(entries: list[bytes]) -> None:
 
 @given(SCALARS)
 @examples(50)
-def test_names_of_batches(name: Any) -> None:
-    """Whatever stands where a batch's name does, the machine is as it was, or has one row more."""
+def test_batch_creates_session_only_if_node_id_is_string(name: Any) -> None:
     machine = KvMachine()
     machine.apply(0, msgpack.packb([BATCH_VERSION, name, 1, 1, 1, DEFAULT_WORK_LIMIT, []]))
     assert len(machine.applied_batches._sessions) == int(isinstance(name, str))
@@ -78,7 +77,7 @@ _number = count()
 
 
 def a_log(tmp_path: Path, datas: Sequence[bytes]) -> Path:
-    """A node's directory whose entries hold ``datas``."""
+    """Create a data directory whose log entries contain ``datas``."""
     path = tmp_path / f"log{next(_number)}"
     path.mkdir()
     wal, _ = open_wal(OsFileSystem(), path)
@@ -91,7 +90,7 @@ def a_log(tmp_path: Path, datas: Sequence[bytes]) -> Path:
 
 
 def run(*arguments: object) -> Result:
-    """``raftkv wal``, which ends in an exit code, never in a traceback."""
+    """Run ``raftkv wal``, and assert that it exits without an unhandled exception."""
     result = CliRunner().invoke(main, ["wal", *map(str, arguments)])
     assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
     return result
@@ -101,22 +100,28 @@ def run(*arguments: object) -> Result:
 @example([batch(msgpack.packb([2, b"k", odd])) for odd in ODD_CONDITIONS])
 @example([batch()[:-1] + DEEP, batch(DEEP), batch(b"\x93\x02\xc4\x01k" + DEEP)])
 @examples(15)
-def test_a_log_of_any_entries_is_shown(tmp_path: Path, datas: list[bytes]) -> None:
+def test_wal_dump_lists_arbitrary_entries_as_escaped_text_and_json(
+    tmp_path: Path, datas: list[bytes]
+) -> None:
     directory = a_log(tmp_path, datas)
-    people = run("dump", directory)
-    assert people.exit_code == 0, people.output
-    assert sum("ENTRY" in line for line in people.stdout.splitlines()) == len(datas)
-    assert "\x1b" not in people.stdout
-    machines = run("dump", directory, "--output", "json")
-    assert machines.exit_code == 0, machines.output
-    shown = [json.loads(line) for line in machines.stdout.splitlines()]
-    assert [line["data_bytes"] for line in shown if line["type"] == "ENTRY"] == [len(data) for data in datas]
+    text_dump = run("dump", directory)
+    assert text_dump.exit_code == 0, text_dump.output
+    assert sum("ENTRY" in line for line in text_dump.stdout.splitlines()) == len(datas)
+    assert "\x1b" not in text_dump.stdout
+    json_dump = run("dump", directory, "--output", "json")
+    assert json_dump.exit_code == 0, json_dump.output
+    records = [json.loads(line) for line in json_dump.stdout.splitlines()]
+    assert [line["data_bytes"] for line in records if line["type"] == "ENTRY"] == [
+        len(data) for data in datas
+    ]
     assert run("verify", directory).exit_code == 0
 
 
 @given(st.data())
 @examples(20)
-def test_a_log_of_any_bytes_is_judged(tmp_path: Path, data: st.DataObject) -> None:
+def test_wal_commands_on_mutated_segment_succeed_or_fail_with_one_line(
+    tmp_path: Path, data: st.DataObject
+) -> None:
     directory = a_log(tmp_path, [b"one", b"two"])
     (segment,) = directory.glob("*.log")
     segment.write_bytes(data.draw(mutated(st.just(segment.read_bytes()))))
@@ -127,8 +132,7 @@ def test_a_log_of_any_bytes_is_judged(tmp_path: Path, data: st.DataObject) -> No
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff\xfe\n" * 100, b"12\n34\n", bytes(1 << 20)], ids=len)
-def test_any_lock_file(tmp_path: Path, content: bytes) -> None:
-    """It is taken over; while it is held, the refusal quotes what of it is a process id."""
+def test_locking_overwrites_arbitrary_lock_file_content_with_pid(tmp_path: Path, content: bytes) -> None:
     files = OsFileSystem()
     (tmp_path / "LOCK").write_bytes(content)
     lock = files.lock(tmp_path / "LOCK")

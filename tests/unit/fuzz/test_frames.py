@@ -1,4 +1,4 @@
-"""Frames of every kind, mutated: they are read, or refused in one line; and what is read makes sense."""
+"""Fuzz tests for peer frames, which must decode to valid messages or be rejected with a one-line error."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ from tests.support.transport.nodes import identity
 
 
 def read(decode: Callable[[bytes], Any], data: bytes) -> Any:
-    """What ``decode`` makes of ``data``; None where it refuses, which it does in one bounded line."""
+    """Decode ``data``. If it is rejected, assert that the error is one short line, and return None."""
     try:
         return decode(data)
-    except WireError as refused:
-        line = str(refused)
+    except WireError as error:
+        line = str(error)
     assert "\n" not in line
     assert len(line) < 300
     return None
 
 
 def makes_sense(envelope: Envelope) -> None:
-    """What the core takes for granted of a message, because the codec looked."""
+    """Assert the message invariants that the consensus core relies on the codec to check."""
     message = envelope.message
     if isinstance(message, AppendEntries) and message.entries:
         assert [entry.index - message.prev_log_index for entry in message.entries] == list(
@@ -48,7 +48,7 @@ def makes_sense(envelope: Envelope) -> None:
 @pytest.mark.deep
 @given(mutated(frames))
 @examples(200)
-def test_mutated_frames(frame: bytes) -> None:
+def test_mutated_frame_round_trips_or_raises_one_line_wire_error(frame: bytes) -> None:
     received = read(decode_envelopes, frame)
     if received is not None:
         assert decode_envelopes(encode_envelopes(received)) == received
@@ -57,8 +57,8 @@ def test_mutated_frames(frame: bytes) -> None:
     hello = read(decode_hello, frame)
     if hello is not None:
         assert decode_hello(encode_hello(hello)) == hello
-        no = find_hello_rejection(hello, identity("n1"), (NodeId("n2"),))
-        assert no is None or len(no.encoded_reason) <= 123
+        rejection = find_hello_rejection(hello, identity("n1"), (NodeId("n2"),))
+        assert rejection is None or len(rejection.encoded_reason) <= 123
     status = read(decode_frame, frame)
     if isinstance(status, dict):
         # NB: not the values: a NaN differs from itself.
@@ -74,7 +74,7 @@ def test_mutated_frames(frame: bytes) -> None:
     )
 )
 @examples(200)
-def test_entries_that_make_no_sense_are_refused(drawn: Any) -> None:
+def test_append_entries_decodes_only_with_consecutive_indexes_and_ordered_terms(drawn: Any) -> None:
     prev, prev_term, entries, term = drawn
     items = [[index, entry_term, 1, 0, b""] for index, entry_term in entries]
     frame = msgpack.packb([1, [["n1", "n2", term, [4, prev, prev_term, items, 0]]]])

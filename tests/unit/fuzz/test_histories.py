@@ -1,4 +1,4 @@
-"""``raftkv verify`` of any lines: judged, or refused in one line that names the line; never a traceback."""
+"""Fuzz tests for the history files that ``raftkv verify`` reads."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ RESULTS = st.fixed_dictionaries(
         "more": st.booleans(),
     },
 )
-# Nearly lines: right in most places, so that the checks behind the first are reached, too.
+# Mostly valid lines, so that validation gets past the first checks.
 DOCUMENTS = st.fixed_dictionaries(
     {
         "client": st.sampled_from(["c1", "c1", "c2", "\ud800", "\x1b[31m"]),
@@ -74,21 +74,21 @@ LINES = (
 
 @given(st.lists(LINES, min_size=1, max_size=4))
 @examples(150)
-def test_lines_of_any_content(lines: list[str]) -> None:
+def test_arbitrary_history_round_trips_or_raises_error_with_line_number(lines: list[str]) -> None:
     try:
         read = read_history(lines)
-    except BadHistory as bad:
-        said = str(bad)
+    except BadHistory as error:
+        message = str(error)
     else:
         assert len(read) == sum(bool(line.strip()) for line in lines)
         assert read_history(write_history(read)) == read
         return
-    assert said.startswith("line ")
-    assert said.partition(":")[0].removeprefix("line ").isdigit()
+    assert message.startswith("line ")
+    assert message.partition(":")[0].removeprefix("line ").isdigit()
 
 
 def run(path: Path, content: bytes) -> Result:
-    """``raftkv verify`` of ``content``: 0, 1 or 2 within its own time, and never a traceback."""
+    """Run ``raftkv verify`` on ``content``, and assert that it exits with 0, 1 or 2 without a traceback."""
     path.write_bytes(content)
     result = CliRunner().invoke(main, ["verify", str(path), "--timeout", "1s", "--html", str(path) + ".html"])
     assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
@@ -116,7 +116,7 @@ def run(path: Path, content: bytes) -> Result:
     b' "result": {"items": [{"key": "a"}]}}'
 )
 @examples(60)
-def test_files_of_any_content(tmp_path: Path, content: bytes) -> None:
+def test_verify_exits_without_traceback_on_arbitrary_file(tmp_path: Path, content: bytes) -> None:
     result = run(tmp_path / "history.jsonl", content)
     if result.exit_code == 2:
         assert "Traceback" not in result.stderr
@@ -133,8 +133,9 @@ def test_files_of_any_content(tmp_path: Path, content: bytes) -> None:
     ],
     ids=["call", "return", "client", "op", "field"],
 )
-def test_what_cannot_be_told(tmp_path: Path, content: dict[str, Any], says: str) -> None:
-    """Numbers beyond any clock, and halves of characters, which no terminal shows."""
+def test_verify_rejects_huge_timestamps_and_lone_surrogates_with_line_number(
+    tmp_path: Path, content: dict[str, Any], says: str
+) -> None:
     line = {"client": "c", "op": "put", "key": "a", "value": "1", "call": 0, "return": 1, "outcome": "fail"}
     result = run(tmp_path / "history.jsonl", json.dumps(line | content).encode())
     assert result.exit_code == 2

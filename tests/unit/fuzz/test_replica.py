@@ -1,9 +1,8 @@
-"""Peers that say anything well-formed: the replica takes it, passes over it, or stops for a reason it names.
+"""Fuzz tests for a replica that receives arbitrary well-formed peer messages.
 
-A peer that lies isn't in the fault model: it may bring down the leader, or make entries committed that no
-majority has. But it must not make the replica fail in a way that nobody thought of, nor keep what it says for
-ever. Where one node can see by itself that a promise was broken, it stops (``consensus/invariants.py``):
-``FATAL`` is all there is.
+Byzantine peers are outside the fault model: they may crash the leader, or commit entries that no majority
+has. But they must not cause an unexpected exception or a memory leak. If a node can detect an invariant
+violation locally, it stops (``consensus/invariants.py``). ``FATAL`` lists all such cases.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ from tests.support.fuzz.player import ME, Player, batch, entry
 from tests.support.scale import examples
 from tests.support.transport.wire.strategies import memberships
 
-# -- what a node stops for -------------------------------------------------------------------------------
+# -- invariant violations --------------------------------------------------------------------------------
 
 FATAL: dict[str, tuple[Callable[[Player], None], m.Message, str]] = {
     "another leader of our term, by a heartbeat": (
@@ -79,18 +78,18 @@ FATAL_WORDS = re.compile(
 
 
 @pytest.mark.parametrize("name", FATAL)
-def test_what_a_node_stops_for(name: str) -> None:
-    prepare, message, words = FATAL[name]
+def test_impossible_peer_message_raises_invariant_violation_and_keeps_log(name: str) -> None:
+    prepare, message, pattern = FATAL[name]
     player = Player()
     prepare(player)
     before = [entry.data for entry in player.node.log.slice(Index(1), 1 << 30)]
-    with pytest.raises(InvariantViolation, match=words) as broken:
+    with pytest.raises(InvariantViolation, match=pattern) as violation:
         player.hear(message)
-    assert FATAL_WORDS.fullmatch(str(broken.value))
+    assert FATAL_WORDS.fullmatch(str(violation.value))
     assert [entry.data for entry in player.node.log.slice(Index(1), 1 << 30)] == before, "and nothing was cut"
 
 
-# -- anything --------------------------------------------------------------------------------------------
+# -- arbitrary messages ----------------------------------------------------------------------------------
 
 near = st.integers(0, 8)
 numbers = near | st.sampled_from([2**31, 2**32, 2**62, MAX_NUMBER]) | st.integers(0, MAX_NUMBER)
@@ -116,7 +115,7 @@ configs = memberships(NAMES).map(encode_membership)
 
 @st.composite
 def appends(draw: st.DrawFn, term: int) -> m.AppendEntries:
-    """As the codec lets them in: without gaps, terms ascending up to the message's."""
+    """Draw a message that the codec accepts: consecutive indexes, and terms ascending up to ``term``."""
     prev = draw(near | st.just(MAX_NUMBER - 9))
     prev_term, *rest = sorted(
         draw(st.lists(st.integers(0, min(term, 6)) | st.just(term), min_size=1, max_size=5))
@@ -131,11 +130,11 @@ def appends(draw: st.DrawFn, term: int) -> m.AppendEntries:
 
 
 def promise(append: m.AppendEntries) -> m.Promise:
-    """With the same entries."""
+    """Build a ``Promise`` with the entries of ``append``."""
     return m.Promise(True, Term(0), 0, append.prev_log_index, append.prev_log_term, append.entries)
 
 
-READ_IDS = numbers | st.integers(5 << 32, (5 << 32) + 20)  # ours begin at the incarnation
+READ_IDS = numbers | st.integers(5 << 32, (5 << 32) + 20)  # local IDs derive from the incarnation
 MESSAGES: dict[type, st.SearchStrategy[Any]] = {
     m.PreVote: st.builds(m.PreVote, numbers, numbers, numbers),
     m.PreVoteReply: st.builds(m.PreVoteReply, terms | numbers, st.booleans()),
@@ -143,7 +142,7 @@ MESSAGES: dict[type, st.SearchStrategy[Any]] = {
     m.RequestVoteReply: st.builds(m.RequestVoteReply, st.booleans()),
     m.PaxosPreVote: st.builds(m.PaxosPreVote, numbers, numbers, numbers, numbers, numbers),
     m.Prepare: st.builds(m.Prepare, numbers, numbers, st.booleans(), numbers, numbers),
-    m.Promise: st.nothing(),  # depends on the term, as the next one does: ``messages``
+    m.Promise: st.nothing(),  # like AppendEntries, depends on the term: see ``messages``
     m.AppendEntries: st.nothing(),
     m.AppendEntriesReply: st.builds(m.AppendEntriesReply, near | near | numbers),
     m.AppendEntriesRejection: st.builds(m.AppendEntriesRejection, numbers, numbers, numbers),
@@ -177,11 +176,11 @@ MESSAGES: dict[type, st.SearchStrategy[Any]] = {
 
 @cache
 def messages(term: int) -> st.SearchStrategy[Any]:
-    """What may stand in an envelope of ``term``. Cached: making one costs more than drawing."""
+    """Return a strategy for messages of ``term``. It is cached, because building costs more than drawing."""
     return st.one_of(appends(term), appends(term), appends(term).map(promise), *MESSAGES.values())
 
 
-def test_every_message_is_tried() -> None:
+def test_fuzz_strategies_cover_every_message_type() -> None:
     assert set(MESSAGES) == set(get_args(m.Message))
 
 
@@ -233,18 +232,20 @@ def one_step(player: Player, data: st.DataObject) -> None:
 @pytest.mark.deep
 @given(st.sampled_from([None, Player.follow, Player.stand, Player.lead]), st.data())
 @examples(150)
-def test_anything_a_peer_may_say(prepare: Callable[[Player], None] | None, data: st.DataObject) -> None:
+def test_arbitrary_messages_cause_known_violation_or_leave_no_pending_requests(
+    prepare: Callable[[Player], None] | None, data: st.DataObject
+) -> None:
     player = Player()
     if prepare is not None:
         prepare(player)
     try:
         for _ in range(data.draw(st.integers(1, 15), label="steps")):
             one_step(player, data)
-    except InvariantViolation as broken:
-        if FATAL_WORDS.fullmatch(str(broken)) is None:
+    except InvariantViolation as violation:
+        if FATAL_WORDS.fullmatch(str(violation)) is None:
             raise
         return
-    # Whatever was said, nobody waits beyond a deadline, and nothing of theirs is left then.
+    # Regardless of the messages, every request completes by its deadline and leaves no state behind.
     player.wait(20_000)
     assert set(player.answers) == set(range(1, player.tickets + 1))
     assert player.replica.pending_counts == {
@@ -258,11 +259,11 @@ def test_anything_a_peer_may_say(prepare: Callable[[Player], None] | None, data:
     assert player.replica._reads.granted == []
 
 
-# -- what was found --------------------------------------------------------------------------------------
+# -- regressions found by fuzzing ------------------------------------------------------------------------
 
 
-def test_a_batch_under_our_name_that_we_never_made() -> None:
-    """Its results are nobody's answers: who waits for our own is told that its outcome is unknown."""
+def test_forged_batch_with_local_id_leaves_pending_write_with_unknown_outcome() -> None:
+    """The forged batch's results must not be returned for the real write."""
     for commands in (1, 3):
         player = Player()
         player.follow()
@@ -275,12 +276,12 @@ def test_a_batch_under_our_name_that_we_never_made() -> None:
             player.wait(40)
             player.hear(m.Heartbeat(Index(5), Index(5), 1))
         player.wait(4000)
-        (answer,) = player.answers[ticket]
-        assert isinstance(answer, RaftkvError)
-        assert answer.outcome is Outcome.UNKNOWN
+        (result,) = player.answers[ticket]
+        assert isinstance(result, RaftkvError)
+        assert result.outcome is Outcome.UNKNOWN
 
 
-def test_grants_of_what_never_comes_are_forgotten_with_those_who_waited() -> None:
+def test_unreachable_read_index_is_discarded_when_barrier_times_out() -> None:
     player = Player()
     player.follow()
     for _ in range(30):

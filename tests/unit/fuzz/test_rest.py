@@ -1,4 +1,4 @@
-"""Requests of any shape on a live REST server: an answer of the documented form, and the node goes on."""
+"""Fuzz tests for a running REST server, which must respond in the documented format and keep serving."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ STATUS = {
 
 
 def sound(reply: Reply) -> None:
-    """A success, or a problem document with a code that the client's own mistake explains."""
+    """Assert that ``reply`` is a success or a valid problem document for a client error."""
     assert reply.status < 500, reply.body
     if reply.status < 400 or not reply.body:
         return
@@ -67,10 +67,11 @@ METHODS = st.sampled_from(["GET", "GET", "PUT", "HEAD", "DELETE", "POST"])
 DIGITS = st.sampled_from(
     ["0", "-1", "1e9", "9" * 18, "9" * 19, "9" * 4000, "0x10", "1_000", "٣", "+5", " 7", "1.0", "NaN"]
 )
+# A well-formed cursor has a direction, an 8-byte revision (0 is the current revision) and a boundary key.
 FORGED = (
     st.binary(max_size=20)
-    | st.binary(max_size=20).map(lambda key: b"f" + key)
-    | st.just(b"r" + b"\xff" * 200)
+    | st.binary(max_size=20).map(lambda key: b"F" + bytes(8) + key)
+    | st.just(b"R" + bytes(8) + b"\xff" * 200)
 )
 CURSORS = FORGED.map(lambda data: base64.urlsafe_b64encode(data).decode()) | st.sampled_from(
     ["Zg", "=", "Zg==", "Zg===", "é"]
@@ -168,7 +169,7 @@ BODIES = st.none() | st.binary(max_size=20) | st.sampled_from([b"", b"v" * 4096,
 
 @given(method=METHODS, path=PATHS, query=QUERIES, headers=HEADERS, body=BODIES, in_chunks=st.booleans())
 @examples(100)
-def test_requests(
+def test_arbitrary_request_gets_success_or_well_formed_client_error(
     node: RestNode,
     *,
     method: str,
@@ -199,7 +200,7 @@ def test_requests(
 
 @given(CURSORS, st.booleans(), st.integers(1, 40))
 @examples(40)
-def test_a_forged_cursor_shows_no_more_than_a_listing(
+def test_forged_cursor_cannot_bypass_prefix_limit_or_order(
     node: RestNode, cursor: str, reverse: bool, limit: int
 ) -> None:
     with Connection(node) as client:
@@ -214,7 +215,7 @@ def test_a_forged_cursor_shows_no_more_than_a_listing(
             assert keys == sorted(keys, reverse=reverse)
 
 
-# -- what peers say of themselves ----------------------------------------------------------------------------
+# -- peer status reports -------------------------------------------------------------------------------------
 
 REPORTS = st.dictionaries(
     st.sampled_from([*STATUS, "x"]), json_values | st.sampled_from([float("inf"), float("nan")])
@@ -223,21 +224,23 @@ REPORTS = st.dictionaries(
 
 @given(st.none() | REPORTS, st.booleans())
 @examples(60)
-def test_any_report_of_a_peer_is_shown(node: RestNode, report: Any, connected: bool) -> None:
-    """A peer's status is its own word, of any JSON type: it must not take this node's picture away."""
+def test_cluster_endpoint_returns_well_typed_members_for_arbitrary_peer_status(
+    node: RestNode, report: Any, connected: bool
+) -> None:
+    """A peer's self-reported status may contain any JSON type, and must not break the cluster view."""
     node.service.peer_views = [PeerView(N2, "n2:1", connected, "http://n2", report, 1.0)]
     with Connection(node) as client:
         reply = client.request("GET", "/v1/cluster")
     assert reply.status == 200, reply.body
-    own, other = reply.json["members"]
-    assert (own["node"], own["role"], own["commit_index"]) == ("n1", "leader", 7)
-    assert other["node"] == "n2"
+    local, peer = reply.json["members"]
+    assert (local["node"], local["role"], local["commit_index"]) == ("n1", "leader", 7)
+    assert peer["node"] == "n2"
     for name in ("term", "commit_index", "last_applied", "last_index", "revision", "lag"):
-        assert type(other[name]) is int or other[name] is None, name
-    assert type(other["role"]) is str or other["role"] is None
+        assert type(peer[name]) is int or peer[name] is None, name
+    assert type(peer["role"]) is str or peer["role"] is None
 
 
-# -- beneath HTTP --------------------------------------------------------------------------------------------
+# -- raw bytes -----------------------------------------------------------------------------------------------
 
 SOUND = [
     request_bytes("GET", "/livez"),
@@ -262,7 +265,7 @@ NOISE = st.binary(max_size=20) | st.sampled_from(
 
 @st.composite
 def pipelines(draw: st.DrawFn) -> list[bytes]:
-    """Requests one after the other, some of them cut, some with noise within, in pieces of any size."""
+    """Draw pipelined requests, some truncated or containing noise, split into chunks of any size."""
     data = b""
     for _ in range(draw(st.integers(1, 4))):
         request = draw(st.sampled_from(SOUND))
@@ -274,13 +277,15 @@ def pipelines(draw: st.DrawFn) -> list[bytes]:
 
 @given(pipelines())
 @examples(60)
-def test_pipelined_halves(node: RestNode, pieces: list[bytes]) -> None:
+def test_truncated_or_garbled_pipelined_requests_cause_no_server_error(
+    node: RestNode, pieces: list[bytes]
+) -> None:
     with Connection(node) as client:
         try:
             for piece in pieces:
                 client.send(piece)
         except OSError:
-            pass  # it has heard enough
+            pass  # the server has closed the connection
         node.loop.skip(0.01)
         client.end()
         while not client.is_closed():
@@ -319,8 +324,8 @@ FLOODS = {
 
 @pytest.mark.parametrize("name", FLOODS)
 @pytest.mark.deep
-def test_a_flood_takes_no_memory(node: RestNode, name: str) -> None:
-    """The node keeps little of what it reads, and serves others meanwhile. Tiny chunks are slow to trace."""
+def test_flood_uses_bounded_memory_and_other_connection_is_still_served(node: RestNode, name: str) -> None:
+    """The flood of one-byte chunks is shorter, because tracemalloc makes it slow."""
     first, more = FLOODS[name]
     more *= -(-65_536 // len(more))
     with Connection(node) as warm:
@@ -332,7 +337,7 @@ def test_a_flood_takes_no_memory(node: RestNode, name: str) -> None:
             for _ in range((1 << 20 if name == "chunks of one byte" else 16 << 20) // len(more)):
                 client.send(more)
         except OSError:
-            pass  # it has heard enough, or doesn't listen any more
+            pass  # the server has closed the connection or stopped reading
         finally:
             _, peak = tracemalloc.get_traced_memory()
             tracemalloc.stop()

@@ -1,4 +1,4 @@
-"""Commands of moves with wrong values: no node stops, and all can start again from a snapshot."""
+"""Fuzz tests for sharding steps with invalid values."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ WRONG = (*NUMBERS, True, None, b"", b"k", "", "a", [], [1], [KEY, b"row"], [KEY,
 
 
 def step_of(rng: Random, changed_at: int) -> list[Any]:
-    """Usually one that is possible, and often with a wrong value."""
+    """Return a random sharding step, often with one invalid value."""
     epoch = rng.randrange(1, 4)
-    piece = rng.randrange(1, 3)
+    chunk_number = rng.randrange(1, 3)
     leases = [[LEASE, 1_000, 500, False]]
     results = [["once", 9, b"f" * 17, b"r"]]
     step: list[Any] = rng.choice(
@@ -50,14 +50,24 @@ def step_of(rng: Random, changed_at: int) -> list[Any]:
             [steps.SwitchHomeCluster, "another store", "home", 9],
             [steps.LeaveStore, changed_at],
             [steps.ConfirmGroup, changed_at, [1] * SHARDS, b"\x04" * SHARDS],
-            [steps.ImportShardChunk, SHARD, epoch, piece, 5, [[KEY, ROW]], leases, results, [list(CLIENT)]],
-            [steps.ImportShardChunk, SHARD, epoch, piece, 5, None, leases, [], []],
-            [steps.ActivateShard, SHARD, epoch, piece, 9, rng.choice([0, 10**9]), 400 * SHARDS],
+            [
+                steps.ImportShardChunk,
+                SHARD,
+                epoch,
+                chunk_number,
+                5,
+                [[KEY, ROW]],
+                leases,
+                results,
+                [list(CLIENT)],
+            ],
+            [steps.ImportShardChunk, SHARD, epoch, chunk_number, 5, None, leases, [], []],
+            [steps.ActivateShard, SHARD, epoch, chunk_number, 9, rng.choice([0, 10**9]), 400 * SHARDS],
             [steps.SweepShard, SHARD, epoch, rng.choice([[], [KEY]])],
             [steps.ConfirmGroup, changed_at, [1] * SHARDS, b"\x02" * SHARDS],
             *(
-                [each, SHARD, epoch]
-                for each in (
+                [step_type, SHARD, epoch]
+                for step_type in (
                     steps.PrepareShard,
                     steps.FreezeShard,
                     steps.AbortMove,
@@ -80,7 +90,7 @@ def step_of(rng: Random, changed_at: int) -> list[Any]:
 
 @pytest.mark.deep
 @pytest.mark.parametrize("seed", range(scaled(20)))
-def test_wrong_steps_do_no_harm(seed: int) -> None:
+def test_invalid_sharding_steps_never_crash_apply_or_break_snapshot_round_trip(seed: int) -> None:
     rng = Random(seed)
     others = [encode_put(KEY, b"v"), encode_put(KEY, b"v", ttl_ms=1_000), encode_delete(KEY)]
     others += [encode_put(KEY, b"v", lease=LEASE), encode_grant(1_000, 0, KEY)]

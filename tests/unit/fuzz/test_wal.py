@@ -1,6 +1,6 @@
-"""Segments of any content under sound checksums: a start recovers, or refuses in one line.
+"""Fuzz tests for WAL recovery, which must succeed or fail with a one-line error.
 
-So what is behind the checksums is reached: kinds, lengths, numbers and names are drawn at random.
+Most inputs have valid checksums, so that random record types, lengths, numbers and names reach the parser.
 """
 
 from __future__ import annotations
@@ -43,47 +43,52 @@ SALT = 7
 
 
 def first_header(**fields: Any) -> SegmentHeader:
-    """That of a node's first segment, but for ``fields``."""
+    """Return the header of a node's first segment, with ``fields`` overridden."""
     files = FaultyFiles()
     open_wal(files)
     (path,) = segments_in(files)
     header = decode_segment_header(files.read(path), path)
-    sound = {"owner": header.owner, "number": 1, "first_index": 1, "first_batch_number": 1, "salt": SALT}
-    return SegmentHeader(**{**sound, **fields})
+    defaults = {"owner": header.owner, "number": 1, "first_index": 1, "first_batch_number": 1, "salt": SALT}
+    return SegmentHeader(**{**defaults, **fields})
 
 
 HEADER = first_header()
 
 
 def check(files: FaultyFiles) -> bool:
-    """Open, verify and dump ``files``; whether they open. All agree, and one start prepares the next."""
+    """Assert that opening, verifying and dumping ``files`` agree, and return whether the WAL opens.
+
+    A WAL that opens must open again with the same log.
+    """
     before = {path: files.read(path) for path in files.paths}
     report = verify_data_dir(DIRECTORY, files)
-    dumped = refusal = None
+    dumped = dump_error = None
     try:
         dumped = list(dump_wal(DIRECTORY, files))
     except FatalNodeError as error:
-        refusal = error
+        dump_error = error
     try:
         _, recovered = open_wal(files)
-    except FatalNodeError as refused:
-        told = refused
+    except FatalNodeError as fatal_error:
+        open_error = fatal_error
     else:
         assert report["damage"] is None
         assert dumped is not None
-        Log(recovered.log.entries, recovered.log.boundary)  # the core takes it as it is
+        Log(recovered.log.entries, recovered.log.boundary)  # the consensus core must accept it
         assert recovered.log.hard_state.current_term >= 0
         _, again = open_wal(files)
         assert again.log == recovered.log
         assert again.incarnation == recovered.incarnation + 1
         return True
-    assert told.exit_code in EXITS
-    assert "\n" not in str(told)
-    assert str(DIRECTORY) in str(told)
-    assert len(str(told)) < 1000
+    assert open_error.exit_code in EXITS
+    assert "\n" not in str(open_error)
+    assert str(DIRECTORY) in str(open_error)
+    assert len(str(open_error)) < 1000
     assert {path: files.read(path) for path in files.paths} == before, "a refused start changes nothing"
-    assert report["damage"] == str(told) or "belongs to" in str(told), "verify has no owner to compare with"
-    assert refusal is None or refusal.exit_code in EXITS
+    assert report["damage"] == str(open_error) or "belongs to" in str(open_error), (
+        "verify has no owner to compare with"
+    )
+    assert dump_error is None or dump_error.exit_code in EXITS
     return False
 
 
@@ -116,7 +121,7 @@ KINDS = [*RecordType, RecordType.ENTRY, RecordType.ENTRY, 9]
 
 @st.composite
 def follows(draw: st.DrawFn) -> bytes:
-    """An entry that is likely to follow the ones before it."""
+    """Draw an entry record that is likely to be a valid successor of the previous entries."""
     fixed = struct.pack("<QQBQ", draw(st.integers(1, 4)), draw(st.integers(0, 3)), draw(st.integers(0, 1)), 0)
     return encode_record(SALT, RecordType.ENTRY, fixed, draw(st.binary(max_size=9)))
 
@@ -130,7 +135,7 @@ records = follows() | st.builds(
 
 @st.composite
 def batches(draw: st.DrawFn) -> bytes:
-    """Some batches in order, the first one a BOOT; now and then a commit that tells another story."""
+    """Draw consecutive batches, starting with a BOOT. Some commit records don't match their batch."""
     content = encode_boot_record(SALT, draw(st.just(1) | numbers)) + encode_commit_record(
         SALT, CommitRecordPayload(1, 1, 0)
     )
@@ -147,19 +152,19 @@ def batches(draw: st.DrawFn) -> bytes:
 @pytest.mark.deep
 @given(batches())
 @examples(200)
-def test_records_of_any_content(content: bytes) -> None:
+def test_wal_with_arbitrary_checksummed_records_recovers_or_fails_cleanly(content: bytes) -> None:
     check(segment(content))
 
 
 @given(mutated(batches()))
 @examples(100)
-def test_records_with_broken_bytes(content: bytes) -> None:
+def test_wal_with_mutated_record_bytes_recovers_or_fails_cleanly(content: bytes) -> None:
     check(segment(content))
 
 
 @given(st.binary(max_size=2000))
 @examples(50)
-def test_arbitrary_files(content: bytes) -> None:
+def test_random_bytes_are_rejected_as_segment_and_cause_no_crash_as_records(content: bytes) -> None:
     files = FaultyFiles()
     files.put_durable_file(DIRECTORY / HEADER.file_name, content)
     assert not check(files)
@@ -170,7 +175,7 @@ def test_arbitrary_files(content: bytes) -> None:
 
 
 def encoded(head: bytes) -> bytes:
-    """``head`` as a segment's header with a sound checksum."""
+    """Pad ``head`` to a segment header with a valid checksum."""
     head = head.ljust(FILE_HEADER_BYTES - 4, b"\0")[: FILE_HEADER_BYTES - 4]
     return head + struct.pack("<I", google_crc32c.value(head))
 
@@ -181,7 +186,7 @@ def encoded(head: bytes) -> bytes:
 @example(encode_segment_header(HEADER)[:48] + b"\x40" + b"x" * 64)
 @example(encode_segment_header(HEADER)[:48] + b"\xff" + b"x" * 64)
 @examples(150)
-def test_headers_of_any_content(head: bytes) -> None:
+def test_wal_with_mutated_checksummed_header_recovers_or_fails_cleanly(head: bytes) -> None:
     check(
         segment(
             encode_boot_record(SALT, 1) + encode_commit_record(SALT, CommitRecordPayload(1, 1, 0)),
@@ -197,7 +202,7 @@ NAMES = st.from_regex(r"wal-[0-9]{10}-[0-9]{20}\.log(\.tmp)?", fullmatch=True) |
 
 @given(st.dictionaries(NAMES, mutated(st.just(encode_segment_header(HEADER))) | st.just(b""), max_size=3))
 @examples(60)
-def test_names_of_any_number(contents: dict[str, bytes]) -> None:
+def test_stray_segment_files_prevent_startup_unless_temporary(contents: dict[str, bytes]) -> None:
     files = segment(encode_boot_record(SALT, 1) + encode_commit_record(SALT, CommitRecordPayload(1, 1, 0)))
     for name, content in contents.items():
         if name != HEADER.file_name:
@@ -206,7 +211,7 @@ def test_names_of_any_number(contents: dict[str, bytes]) -> None:
     assert opened == all(name.endswith(".tmp") or name == HEADER.file_name for name in contents)
 
 
-# -- what was found ----------------------------------------------------------------------------------------
+# -- regressions found by fuzzing --------------------------------------------------------------------------
 
 
 def small_log() -> tuple[FaultyFiles, bytes, int]:
@@ -230,35 +235,35 @@ def small_log() -> tuple[FaultyFiles, bytes, int]:
     ],
     ids=["a term that goes down", "an incarnation without a successor"],
 )
-def test_records_that_no_node_wrote(record: Any, words: str) -> None:
+def test_decreasing_term_or_oversized_incarnation_is_fatal_corruption(record: Any, words: str) -> None:
     files, data, salt = small_log()
     (path,) = segments_in(files)
     files.put_durable_file(
         path, data + record(salt) + encode_commit_record(salt, CommitRecordPayload(3, 1, 0))
     )
-    with pytest.raises(FatalNodeError, match=words) as refused:
+    with pytest.raises(FatalNodeError, match=words) as raised:
         open_wal(files)
-    assert refused.value.exit_code == 65
+    assert raised.value.exit_code == 65
     assert not check(files)
 
 
 @pytest.mark.parametrize(
     ("length", "name"), [(0, b""), (2, b"\xff\xfe"), (65, b"x" * 64), (200, b"x" * 64)], ids=str
 )
-def test_a_header_whose_owner_has_no_name(length: int, name: bytes) -> None:
+def test_invalid_node_id_in_segment_header_is_fatal_corruption(length: int, name: bytes) -> None:
     files = segment(b"", encoded(encode_segment_header(HEADER)[:48] + bytes([length]) + name))
-    with pytest.raises(FatalNodeError, match="damaged at byte 48: the node id is invalid") as refused:
+    with pytest.raises(FatalNodeError, match="damaged at byte 48: the node id is invalid") as raised:
         open_wal(files)
-    assert refused.value.exit_code == 65
+    assert raised.value.exit_code == 65
 
 
-def test_a_length_beyond_the_file_takes_no_memory() -> None:
-    """The header's checksum is sound: nothing but the file's own size bounds what is set aside."""
-    sound = encode_boot_record(SALT, 1) + encode_commit_record(SALT, CommitRecordPayload(1, 1, 0))
+def test_record_length_past_end_of_file_is_torn_tail_without_large_allocation() -> None:
+    """The record header's checksum is valid, so only the file size bounds the allocation."""
+    valid_prefix = encode_boot_record(SALT, 1) + encode_commit_record(SALT, CommitRecordPayload(1, 1, 0))
     for length in (MAX_PAYLOAD_BYTES, 2**32 - 1, 2**31):
         head = struct.pack("<IIIBBH", length, 0, 0, RecordType.ENTRY, 1, 0)
         huge = head + struct.pack("<I", google_crc32c.extend(SALT, head)) + b"x" * 1000
-        files = segment(sound + huge)
+        files = segment(valid_prefix + huge)
         tracemalloc.start()
         try:
             recovered = recover_wal(files, DIRECTORY, HEADER.owner)

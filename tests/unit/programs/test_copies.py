@@ -1,4 +1,4 @@
-"""Simulated processes that begin with the client id and the numbers of one original."""
+"""Simulation tests for cloned processes that start with the same client ID and idempotency key numbers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from tests.support.scale import scaled
 
 
 @simulate(seeds=scaled(2), duration=10)
-async def test_each_increment_of_a_copy_has_its_own_result(sim: Sim, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cloned_clients_get_distinct_increment_results_and_lose_no_updates(
+    sim: Sim, monkeypatch: pytest.MonkeyPatch
+) -> None:
     original = sim.client()
     await original.put("begun", "")
     values: list[int] = []

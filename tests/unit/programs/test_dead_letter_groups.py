@@ -1,4 +1,4 @@
-"""Retrying and deleting groups of dead letters while nodes and clients fail."""
+"""Simulation tests for retrying and deleting groups of dead letters while nodes and clients fail."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ERROR_TYPES = ("Outage", "Obsolete", "Declined")
 
 
 @simulate(seeds=scaled(4), duration=20)
-async def test_group_actions_affect_exactly_their_groups(sim: Sim) -> None:
+async def test_bulk_retry_and_delete_affect_exactly_selected_groups_under_faults(sim: Sim) -> None:
     queue = sim.client().queue("q")
     ids = {kind: [f"{number:02}-{kind}" for number in range(GROUP_JOBS)] for kind in ERROR_TYPES}
     for error_type, job_ids in ids.items():

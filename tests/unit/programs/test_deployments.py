@@ -1,4 +1,4 @@
-"""A deployment sends SIGTERM to a simulated process, and then starts a new one."""
+"""Tests for simulated deployments, which send SIGTERM to a process and then start its replacement."""
 
 from __future__ import annotations
 
@@ -56,7 +56,9 @@ async def with_a_part_in_the_background(client: AsyncClient, steps: list[str]) -
         (with_a_part_in_the_background, ["worked"], 9),
     ],
 )
-def test_a_new_process_follows(program: Program, between: list[str], within_s: float) -> None:
+def test_redeploy_restarts_process_after_sigterm_handling_or_grace_period(
+    program: Program, between: list[str], within_s: float
+) -> None:
     @without_faults
     async def run(sim: Sim) -> None:
         steps: list[str] = []
@@ -75,7 +77,7 @@ def test_a_new_process_follows(program: Program, between: list[str], within_s: f
     run()
 
 
-def test_a_bug_that_only_a_deployment_shows_is_found() -> None:
+def test_simulation_detects_bug_triggered_only_by_sigterm() -> None:
     @simulate(seeds=30, duration=4)
     async def run(sim: Sim) -> None:
         async def main(client: AsyncClient) -> None:
@@ -90,7 +92,7 @@ def test_a_bug_that_only_a_deployment_shows_is_found() -> None:
         run()
 
 
-def test_an_assertion_in_the_function_of_a_part_fails_the_test() -> None:
+def test_assertion_in_run_as_leader_callback_fails_simulation() -> None:
     async def lead(_: AsyncLeadership) -> None:
         raise AssertionError("it leads twice")
 

@@ -1,4 +1,4 @@
-"""What happens to simulated processes, and what makes a test fail."""
+"""Tests for the lifecycle of simulated processes, and for the conditions that fail a simulation."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.programs.faults import only, without_faults
 from tests.support.scale import scaled
 
 
-def test_a_killed_process_never_cleans_up_and_is_freed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_killed_process_skips_cleanup_and_is_garbage_collected(monkeypatch: pytest.MonkeyPatch) -> None:
     only(monkeypatch, "step", "kill")
     cleaned = []
     clients = []
@@ -59,13 +59,13 @@ def test_a_killed_process_never_cleans_up_and_is_freed(monkeypatch: pytest.Monke
 
     run()
     gc.collect()
-    assert cleaned == ["with", "async with", "finally"]  # of the second start
-    assert [each() for each in clients] == [None, None]
+    assert cleaned == ["with", "async with", "finally"]  # only from the restarted process
+    assert [client_ref() for client_ref in clients] == [None, None]
 
 
 @pytest.mark.parametrize("error", [RaftkvError("x"), ExceptionGroup("tasks", [RaftkvError("x")])])
 @without_faults
-async def test_a_process_that_crashes_is_restarted(sim: Sim, error: Exception) -> None:
+async def test_process_raising_raftkv_error_is_restarted_with_new_client(sim: Sim, error: Exception) -> None:
     starts = []
 
     async def worker(client: AsyncClient) -> None:
@@ -99,7 +99,7 @@ async def divide() -> float:
         (lambda sim: sim.process("b", id), "async def"),
     ],
 )
-def test_what_fails_a_test(act: Any, told: str) -> None:
+def test_exception_failed_check_or_api_misuse_fails_simulation_with_reason(act: Any, told: str) -> None:
     @without_faults
     async def run(sim: Sim) -> None:
         async def worker(client: AsyncClient) -> None:
@@ -112,7 +112,7 @@ def test_what_fails_a_test(act: Any, told: str) -> None:
         run()
 
 
-def test_always_is_checked_between_two_tasks() -> None:
+def test_always_invariant_is_checked_between_consecutive_callbacks() -> None:
     @without_faults
     async def run(sim: Sim) -> None:
         state: list[int] = []
@@ -135,7 +135,7 @@ async def test_eventually_waits_for_slow_processes(sim: Sim) -> None:
     sim.eventually(lambda: done)
 
 
-def test_a_retry_after_an_outage_between_commit_and_response_counts_twice(
+def test_simulation_detects_double_increment_after_outage_loses_response(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     only(monkeypatch, "commit", "outage")
@@ -155,7 +155,7 @@ def test_a_retry_after_an_outage_between_commit_and_response_counts_twice(
 @pytest.mark.parametrize(
     "kind", sorted({*faults._FAULTS_BY_TRIGGER["step"], *faults._FAULTS_BY_TRIGGER["commit"]})
 )
-def test_each_fault_delays_requests(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+def test_each_step_and_commit_fault_type_can_delay_write(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     only(monkeypatch, "step", kind)
     limit_s = 0.03 if kind in ("kill_node", "kill_leader") else 0.2
 
@@ -172,7 +172,7 @@ def test_each_fault_delays_requests(monkeypatch: pytest.MonkeyPatch, kind: str) 
 
 
 @without_faults
-async def test_a_lock_that_expired_during_a_pause_is_not_acquired(sim: Sim) -> None:
+async def test_lock_expired_during_process_pause_is_never_entered_as_lost(sim: Sim) -> None:
     first = sim.client().lock("x")
     seen = []
     await first.acquire()
@@ -192,7 +192,7 @@ async def test_a_lock_that_expired_during_a_pause_is_not_acquired(sim: Sim) -> N
     sim.eventually(lambda: False in seen)
 
 
-def test_the_history_can_be_verified(tmp_path: Path) -> None:
+def test_recorded_history_is_linearizable_and_tampered_history_is_not(tmp_path: Path) -> None:
     @simulate(seeds=scaled(10), record=tmp_path)
     async def run(sim: Sim) -> None:
         async def worker(client: AsyncClient) -> None:
@@ -211,7 +211,7 @@ def test_the_history_can_be_verified(tmp_path: Path) -> None:
         async def is_linearizable() -> None:
             await sim.client().get("k")
             *earlier, last = sim.history
-            assert {each.key for each in earlier} == {b"k"}
+            assert {operation.key for operation in earlier} == {b"k"}
             assert verify.check([*earlier, last])
             assert not verify.check([*earlier, replace(last, result=ReadResult(Item(b"never written")))])
 
@@ -221,7 +221,7 @@ def test_the_history_can_be_verified(tmp_path: Path) -> None:
     )
 
 
-def test_state_from_earlier_seeds_is_pointed_out() -> None:
+def test_failure_caused_by_state_shared_across_seeds_includes_hint() -> None:
     seeds = []
 
     @simulate(seeds=5)
@@ -247,7 +247,9 @@ async def deadlock(client: AsyncClient) -> None:
         (lambda client: client.get("k"), "0:99", "weren't injected"),
     ],
 )
-def test_a_pass_that_proves_nothing_is_pointed_out(worker: Any, replay: str, told: str) -> None:
+def test_simulation_warns_of_crash_loop_long_sleep_deadlock_or_unused_faults(
+    worker: Any, replay: str, told: str
+) -> None:
     @simulate(replay=replay)
     async def run(sim: Sim) -> None:
         sim.process("a", worker)
@@ -256,7 +258,7 @@ def test_a_pass_that_proves_nothing_is_pointed_out(worker: Any, replay: str, tol
         run()
 
 
-def test_a_run_lasts_for_the_period_of_its_program() -> None:
+def test_default_duration_reaches_error_after_200_second_sleep() -> None:
     async def worker(client: AsyncClient) -> None:
         await asyncio.sleep(200)
         await divide()
@@ -285,18 +287,18 @@ async def test_processes_share_events_and_see_only_their_own_tasks(sim: Sim) -> 
 
 
 @without_faults
-async def test_the_cluster_takes_megabytes_and_snapshots(sim: Sim) -> None:
+async def test_simulated_cluster_accepts_large_values_and_snapshot_request(sim: Sim) -> None:
     for _ in range(4):
         await sim.client().put("k", b"v" * 900_000)
     await sim.client().take_snapshot()
 
 
-def test_a_replay_needs_its_version_of_python() -> None:
+def test_replay_from_other_python_version_is_rejected() -> None:
     with pytest.raises(ValueError, match=r"from Python 3\.1,"):
         simulate(replay="3:1@python3.1")
 
 
-def test_each_run_is_freed_before_the_next() -> None:
+def test_event_loop_of_each_seed_is_freed_before_next_seed() -> None:
     loops: weakref.WeakSet[object] = weakref.WeakSet()
 
     @simulate(seeds=3)

@@ -1,4 +1,7 @@
-"""The logic of each program in docs/guide/recipes.md, with asyncio and fakes, against its guarantee there."""
+"""Simulation tests for the guarantee of each program in docs/guide/recipes.md, using asyncio and fakes.
+
+Each test must be named after its recipe's heading.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +22,9 @@ TTL_S = 10
 simulated = simulate(seeds=scaled(4), duration=30)
 
 
-def test_every_recipe_is_here() -> None:
+def test_every_heading_of_recipes_page_has_matching_test() -> None:
     page = (Path(__file__).parents[3] / "docs" / "guide" / "recipes.md").read_text(encoding="utf-8")
-    assert {f"test_{each.lower().replace(' ', '_')}" for each in re.findall("\n## (.*)", page)} <= set(
+    assert {f"test_{heading.lower().replace(' ', '_')}" for heading in re.findall("\n## (.*)", page)} <= set(
         globals()
     )
 
@@ -55,7 +58,9 @@ async def test_live_settings(sim: Sim) -> None:
 
 @simulated
 async def test_cron_job_on_one_of_several_hosts(sim: Sim) -> None:
-    period_s, ran, marked = 15, set(), {}  # marked: by revision
+    period_s = 15
+    ran = set()
+    marked = {}  # due times, by revision
 
     async def lead(client: AsyncClient, leadership: Any) -> None:
         while not leadership.lost:
@@ -99,10 +104,10 @@ class Ledger:
             ledger.execute("CREATE TABLE account AS SELECT ? AS balance, ? AS fence", self.row)
             if not ledger.execute("UPDATE account SET fence = ? WHERE fence <= ?", (token, token)).rowcount:
                 raise Late
-            found = ledger.execute(statement, values).fetchone()
+            row = ledger.execute(statement, values).fetchone()
             self.row = ledger.execute("SELECT * FROM account").fetchone()
         self.deposits += len(values)
-        return found
+        return row
 
 
 @simulated
@@ -131,9 +136,9 @@ async def test_service_discovery(sim: Sim) -> None:
             await (asyncio.sleep(for_s) if for_s else asyncio.Event().wait())
 
     async def follower(client: AsyncClient) -> None:
-        known[:] = [each.address for each in await client.instances("hello")]
+        known[:] = [instance.address for instance in await client.instances("hello")]
         async for instances in client.follow_instances("hello"):
-            known[:] = [each.address for each in instances]
+            known[:] = [instance.address for instance in instances]
 
     sim.process("stays", server, "stays:80", None)
     sim.process("leaves", server, "leaves:80", 8)

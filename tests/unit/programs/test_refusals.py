@@ -1,4 +1,4 @@
-"""Simulated programs meet refusals, and what has started goes on afterwards."""
+"""Simulation tests for injected authentication and permission rejections."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from tests.support.scale import scaled
 from tools.mutants.refusals import everything_that_lasts
 
 
-def test_a_refusal_is_drawn_and_passes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_injected_auth_rejection_is_transient_and_retried_write_succeeds(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     only(monkeypatch, "request", "lose_request")
     monkeypatch.setattr(faults, "_REFUSAL_PROBABILITY", 1)
     monkeypatch.setattr(faults, "_REFUSAL_TRIGGERS", ("step",))
@@ -38,7 +40,7 @@ def test_a_refusal_is_drawn_and_passes(monkeypatch: pytest.MonkeyPatch) -> None:
     run()
 
 
-def test_everything_that_lasts_goes_on_after_refusals_and_other_faults(
+def test_long_running_operations_recover_from_rejections_and_other_faults(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(faults, "_REFUSAL_PROBABILITY", 1)

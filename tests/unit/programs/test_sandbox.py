@@ -1,4 +1,4 @@
-"""Simulated code has the simulation's clocks and random numbers."""
+"""Tests for the virtual clocks and seeded randomness of simulated code."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ once = simulate(seeds=1)
 
 
 @once
-async def test_all_clocks_are_virtual(sim: Sim) -> None:
+async def test_monotonic_and_wall_clocks_advance_with_virtual_time(sim: Sim) -> None:
     clocks = (monotonic, time.monotonic, time.perf_counter, time.time, lambda: datetime.now(UTC).timestamp())
     before = [clock() for clock in clocks]
     with pytest.raises(TimeoutError):
@@ -40,19 +40,19 @@ class Stamp:
 
 
 @once
-async def test_clocks_in_defaults_are_virtual(sim: Sim) -> None:
+async def test_clocks_captured_in_dataclass_defaults_use_virtual_time(sim: Sim) -> None:
     stamp = Stamp()
     assert (stamp.unix_s, stamp.date, stamp.clock()) == (time.time(), datetime.now(), time.monotonic())
 
 
 @once
-async def test_time_zones_can_be_loaded(sim: Sim) -> None:
+async def test_virtual_datetime_supports_freshly_loaded_time_zone(sim: Sim) -> None:
     tokyo = ZoneInfo.no_cache("Asia/Tokyo")
     assert datetime.now(tokyo) == datetime.now(UTC)
     assert datetime.now(tokyo).isoformat().endswith("+09:00")
 
 
-def test_random_numbers_depend_on_the_seed_only() -> None:
+def test_random_values_and_start_time_are_determined_by_seed() -> None:
     drawn = []
 
     @simulate(seeds=2)
@@ -65,6 +65,6 @@ def test_random_numbers_depend_on_the_seed_only() -> None:
     assert drawn[0].isdisjoint(drawn[1])
 
 
-def test_the_code_of_raftkv_is_not_the_users() -> None:
+def test_is_user_file_accepts_test_module_and_rejects_raftkv_package() -> None:
     assert is_user_file(__file__)
     assert not is_user_file(raftkv.__file__)

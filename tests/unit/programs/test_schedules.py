@@ -1,4 +1,4 @@
-"""When a schedule runs: across changes of the clocks, after outages, and after a crash."""
+"""Tests for when schedules run: across daylight saving time (DST) changes, outages and crashes."""
 
 from __future__ import annotations
 
@@ -20,28 +20,28 @@ without_faults = simulate(replay="0:none")
 def instants(expression: str, after: str, count: int) -> list[str]:
     cron = CronExpression(expression, "Europe/Berlin")
     instant = datetime.fromisoformat(after).timestamp()
-    found = []
+    due_times = []
     for _ in range(count):
         instant = cron.next_due_after(instant)
-        found.append(f"{cron.to_local_time(instant):%d %H:%M%z}")
-    return found
+        due_times.append(f"{cron.to_local_time(instant):%d %H:%M%z}")
+    return due_times
 
 
-def test_a_time_that_is_skipped_runs_right_after_the_change() -> None:
+def test_time_skipped_by_dst_is_due_right_after_clock_change() -> None:
     assert instants("30 2 * * *", "2027-03-27T12:00+01:00", 2) == ["28 03:00+0200", "29 02:30+0200"]
 
 
-def test_a_time_that_is_repeated_runs_once() -> None:
+def test_time_repeated_by_dst_is_due_only_once() -> None:
     """croniter 8.0.1 and APScheduler 3.11.4 run it twice."""
     assert instants("30 2 * * *", "2026-10-24T12:00+02:00", 2) == ["25 02:30+0200", "26 02:30+0100"]
 
 
-def test_no_instant_is_in_the_past() -> None:
-    """From within the repeated hour, cronsim 2.9 returns one that was 40 minutes ago."""
+def test_next_due_time_from_repeated_dst_hour_is_not_in_past() -> None:
+    """From within the repeated hour, cronsim 2.9 returns a time 40 minutes in the past."""
     assert instants("30 2 * * *", "2026-10-25T02:10+01:00", 1) == ["26 02:30+0100"]
 
 
-def test_an_interval_continues_in_the_repeated_hour() -> None:
+def test_interval_schedule_continues_during_repeated_dst_hour() -> None:
     """Celery 5.7.0 skips that hour."""
     assert instants("*/30 * * * *", "2026-10-25T02:00+02:00", 3) == [
         "25 02:30+0200",
@@ -51,7 +51,7 @@ def test_an_interval_continues_in_the_repeated_hour() -> None:
 
 
 @pytest.mark.parametrize(("expression", "step_s"), [("* * * * *", 60), ("0 0 * * *", 86_400)])
-def test_the_last_instant_of_ten_years(expression: str, step_s: int) -> None:
+def test_find_last_due_returns_latest_due_time_after_ten_year_gap(expression: str, step_s: int) -> None:
     cron = CronExpression(expression, "UTC")
     now = 3650 * 86_400 + 7_000
     assert cron.find_last_due(0, now) == now // step_s * step_s
@@ -59,7 +59,7 @@ def test_the_last_instant_of_ten_years(expression: str, step_s: int) -> None:
 
 
 async def run_for(sim: Sim, duration_s: float, *, run_s: float = 0, **options: object) -> list[float]:
-    """The instants that a process has run, of a schedule for every other minute."""
+    """Run an every-other-minute schedule for ``duration_s``, and return the due times that ran."""
     ran: list[float] = []
 
     async def report(run: Run) -> None:
@@ -75,7 +75,7 @@ async def run_for(sim: Sim, duration_s: float, *, run_s: float = 0, **options: o
 
 
 async def until_due(offset_s: float) -> float:
-    """Sleep until ``offset_s`` from an instant, and return that."""
+    """Sleep until ``offset_s`` from an upcoming due time, and return the due time."""
     due = CronExpression("*/2 * * * *", "Asia/Kathmandu").next_due_after(time.time() + 10)
     await asyncio.sleep(due + offset_s - time.time())
     return due
@@ -83,7 +83,7 @@ async def until_due(offset_s: float) -> float:
 
 @pytest.mark.parametrize(("missed", "offsets_s"), [("once", [120]), ("all", [0, 120]), ("skip", [])])
 @without_faults
-async def test_missed_instants(
+async def test_restarted_scheduler_runs_latest_all_or_no_missed_runs_per_policy(
     sim: Sim, missed: MissedRunPolicy, offsets_s: list[int], caplog: pytest.LogCaptureFixture
 ) -> None:
     """A restart keeps the due time. APScheduler's ``replace_existing`` loses the missed run."""
@@ -92,13 +92,13 @@ async def test_missed_instants(
     await asyncio.sleep(200)
     caplog.clear()
     with caplog.at_level("INFO", "raftkv.client"):
-        assert await run_for(sim, 5, missed=missed) == [due + each for each in offsets_s]
+        assert await run_for(sim, 5, missed=missed) == [due + offset_s for offset_s in offsets_s]
     assert ("was due at" if missed == "skip" else "is catching up from") in caplog.text
 
 
 @pytest.mark.parametrize("retry", [False, True])
 @without_faults
-async def test_a_run_that_was_interrupted(sim: Sim, retry: bool) -> None:
+async def test_interrupted_run_is_recorded_and_repeated_only_with_retry(sim: Sim, retry: bool) -> None:
     due = await until_due(-5)
     assert await run_for(sim, 10, run_s=60) == [due]
     assert await run_for(sim, 5, retry=retry) == [due] * retry
@@ -107,12 +107,12 @@ async def test_a_run_that_was_interrupted(sim: Sim, retry: bool) -> None:
 
 
 @without_faults
-async def test_runs_do_not_overlap(sim: Sim) -> None:
+async def test_long_run_delays_next_run_instead_of_overlapping(sim: Sim) -> None:
     due = await until_due(-5)
     assert await run_for(sim, 270, run_s=250) == [due, due + 240]
 
 
-def test_an_expression_can_have_a_name() -> None:
+def test_daily_alias_is_due_at_next_midnight() -> None:
     assert CronExpression("@daily", "UTC").next_due_after(1) == 86_400
 
 
@@ -124,7 +124,9 @@ def test_an_expression_can_have_a_name() -> None:
         ("0-0 0 * * *", ["02", "03", "04"]),
     ],
 )
-def test_an_expression_means_what_it_does_in_cron(expression: str, days: list[str]) -> None:
+def test_day_weekday_and_range_fields_follow_standard_cron_semantics(
+    expression: str, days: list[str]
+) -> None:
     """APScheduler 3.11.4 and Celery 5.7.0 require both the day and the weekday, and the former takes 5 for
     Saturday. croniter 8.0.1 reads a range of one minute as every minute.
     """
@@ -132,8 +134,8 @@ def test_an_expression_means_what_it_does_in_cron(expression: str, days: list[st
 
 
 @without_faults
-async def test_one_of_two_replicas_runs_each_instant(sim: Sim) -> None:
-    """Two schedulers of APScheduler 3.11.4 with a shared job store both run it."""
+async def test_two_schedulers_run_each_due_time_exactly_once(sim: Sim) -> None:
+    """Two APScheduler 3.11.4 schedulers with a shared job store both run the job."""
     due = await until_due(-5)
     one, other = await asyncio.gather(run_for(sim, 130), run_for(sim, 130))
     assert sorted(one + other) == [due, due + 120]
@@ -141,10 +143,12 @@ async def test_one_of_two_replicas_runs_each_instant(sim: Sim) -> None:
 
 @pytest.mark.parametrize("missed", ["once", "all", "skip"])
 @without_faults
-async def test_a_schedule_is_late_until_a_scheduler_returns(sim: Sim, missed: MissedRunPolicy) -> None:
+async def test_overdue_schedule_is_listed_as_late_until_scheduler_restarts(
+    sim: Sim, missed: MissedRunPolicy
+) -> None:
     async def listed() -> tuple[float, bool]:
-        found = (await sim.client().schedules())["report"]
-        return found.next_run.timestamp(), found.late
+        schedule = (await sim.client().schedules())["report"]
+        return schedule.next_run.timestamp(), schedule.late
 
     due = await until_due(-5)
     await run_for(sim, 2)
@@ -156,22 +160,22 @@ async def test_a_schedule_is_late_until_a_scheduler_returns(sim: Sim, missed: Mi
 
 
 @without_faults
-async def test_a_scheduler_of_0_2_0_causes_no_false_alert(sim: Sim) -> None:
-    """It advances ``last``, and keeps the fields that it doesn't know."""
+async def test_schedule_advanced_by_0_2_0_scheduler_is_not_listed_as_late(sim: Sim) -> None:
+    """A 0.2.0 scheduler advances ``last``, and leaves unknown fields unchanged."""
     client = sim.client()
     key = "schedules/{report}/state"
     due = await until_due(-5)
     await run_for(sim, 2)
     await asyncio.sleep(90)
     await client.put(key, json.dumps((await client.get(key)).json() | {"last": due}))
-    found = (await client.schedules())["report"]
-    assert (found.next_run, found.late) == (None, False)
+    schedule = (await client.schedules())["report"]
+    assert (schedule.next_run, schedule.late) == (None, False)
     assert await run_for(sim, 2) == []
     assert (await client.schedules())["report"].next_run.timestamp() == due + 120
 
 
 @without_faults
-async def test_a_run_names_the_task_that_it_has_enqueued(sim: Sim) -> None:
+async def test_enqueued_run_reports_task_but_is_stored_as_succeeded(sim: Sim) -> None:
     async def enqueue(run: Run) -> None:
         run.enqueued("shop.report", "7")
         scheduler.stop()
@@ -184,11 +188,11 @@ async def test_a_run_names_the_task_that_it_has_enqueued(sim: Sim) -> None:
     assert (await client.schedules())["report"].last_run == run
 
     # A scheduler of 0.2.0 would repeat the run if any other status were stored.
-    assert [each.json()["status"] async for each in client.scan("schedules/{report}/runs/")] == ["succeeded"]
+    assert [item.json()["status"] async for item in client.scan("schedules/{report}/runs/")] == ["succeeded"]
 
 
 @without_faults
-async def test_a_schedule_is_only_deleted_without_a_scheduler(sim: Sim) -> None:
+async def test_delete_schedule_is_rejected_until_scheduler_stops(sim: Sim) -> None:
     await until_due(-5)
     client = sim.client()
     scheduler = asyncio.create_task(run_for(sim, 10))

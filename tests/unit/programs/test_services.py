@@ -1,4 +1,4 @@
-"""Fakes behave as if they were behind a network."""
+"""Tests for ``sim.service``, which makes fakes behave like remote services."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Table:
 
 
 @without_faults
-async def test_arguments_and_results_are_copied_also_by_parts_of_a_service(sim: Sim) -> None:
+async def test_nested_service_objects_copy_arguments_and_results(sim: Sim) -> None:
     table = Table()
     db = sim.service("db", SimpleNamespace(users=table, open=lambda: table))
     row = {"n": 1}
@@ -41,14 +41,14 @@ async def test_arguments_and_results_are_copied_also_by_parts_of_a_service(sim: 
 
 
 @without_faults
-async def test_checks_call_methods_directly(sim: Sim) -> None:
+async def test_always_and_eventually_call_service_methods_without_await(sim: Sim) -> None:
     table = sim.service("table", Table())
     sim.always(lambda: table.count() in (0, 1))
     await table.add({"n": 1})
     sim.eventually(lambda: table.first() == {"n": 1})
 
 
-def test_a_call_is_executed_even_if_its_process_has_ended() -> None:
+def test_service_call_completes_after_calling_process_exits() -> None:
     table = Table()
 
     async def worker(client: AsyncClient, add: Any) -> None:
@@ -64,7 +64,7 @@ def test_a_call_is_executed_even_if_its_process_has_ended() -> None:
 
 
 @pytest.mark.parametrize(("kind", "executed"), [("lose_request", []), ("lose_response", [1])])
-def test_a_failed_call_of_a_service_may_have_been_executed(
+def test_failed_service_call_is_executed_on_lost_response_but_not_lost_request(
     monkeypatch: pytest.MonkeyPatch, kind: str, executed: list[int]
 ) -> None:
     only(monkeypatch, "request", kind)

@@ -1,4 +1,4 @@
-"""The recipes that wait, after waits of hours, with all faults of ``simulate`` and behind its proxies."""
+"""Tests for long waits in locks, elections and watches, under ``simulate``'s faults and proxies."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.scale import scaled, spread_rows
 
 HOUR_S = 3600
 TTL_S = 10
-OUTAGES_S = 180  # more than the faults that a seed has at one time
+OUTAGES_S = 180  # longer than any run of overlapping faults in a seed
 SOON_S = 10  # without faults, or with a single one that the cluster tolerates
 
 without_faults = simulate(replay="0:none", duration="1h")
@@ -47,17 +47,17 @@ async def within(limit_s: float, condition: Callable[[], object]) -> None:
 
 
 def queue_up(sim: Sim, names: str, **options: float) -> list[str]:
-    """Processes that ask for a lock, in this order. Returns those that have got it so far."""
-    got: list[str] = []
+    """Start processes that request a lock, in order. Return a live list of those that have acquired it."""
+    acquired: list[str] = []
 
     async def waiter(client: AsyncClient, name: str) -> None:
         await asyncio.sleep(7 * names.index(name))
         async with client.lock("job", ttl=30, **options):
-            got.append(name)
+            acquired.append(name)
 
     for name in names:
         sim.process(name, waiter, name)
-    return got
+    return acquired
 
 
 # -- with the faults of seeds --------------------------------------------------------------------------------
@@ -65,7 +65,7 @@ def queue_up(sim: Sim, names: str, **options: float) -> list[str]:
 
 @pytest.mark.deep
 @simulate(seeds=scaled(2), duration="2h")
-async def test_standbys_take_over_after_hours(sim: Sim) -> None:
+async def test_leadership_gaps_stay_bounded_during_two_hours_of_faults(sim: Sim) -> None:
     led_s: list[float] = []
 
     async def host(client: AsyncClient) -> None:
@@ -84,7 +84,7 @@ async def test_standbys_take_over_after_hours(sim: Sim) -> None:
 
 @pytest.mark.deep
 @simulate(seeds=scaled(2), duration="80m")
-async def test_followers_see_a_change_after_an_hour_without_any(sim: Sim) -> None:
+async def test_watchers_see_change_after_one_idle_hour(sim: Sim) -> None:
     seen_s: dict[str, float] = {}
 
     async def follow(client: AsyncClient, how: str) -> None:
@@ -143,42 +143,42 @@ async def change_everything(client: AsyncClient) -> None:
 
 @behind_proxies
 @without_faults
-async def test_waiters_keep_their_places_through_proxies_and_restarts(
+async def test_lock_waiters_keep_their_order_through_proxies_and_restarts(
     sim: Sim, idle_s: float, manner: ProxyIdleAction
 ) -> None:
     use_proxy(sim, idle_s, manner)
     async with sim.client().lock("job", ttl=60) as lock:
-        got = queue_up(sim, "abc")
+        acquired = queue_up(sim, "abc")
         await asyncio.sleep(40)
         await restart_one_by_one(sim)
         await asyncio.sleep(11)
         assert (await sim.client().lock_info("job")).waiters == 3
-        # The token of a place is the revision that made it, and waiting writes nothing.
+        # A waiter's fencing token is the revision at which it was queued, and waiting writes nothing.
         assert (await sim.client().read("k")).revision == lock.fencing_token + 3
-    await within(3 * SOON_S, lambda: got == ["a", "b", "c"])
+    await within(3 * SOON_S, lambda: acquired == ["a", "b", "c"])
 
 
 @pytest.mark.deep
 @without_faults
-async def test_a_waiter_is_not_overtaken_however_long_it_waits(sim: Sim) -> None:
+async def test_lock_waiters_keep_their_order_after_ten_minute_wait(sim: Sim) -> None:
     async with sim.client().lock("job", ttl=60):
-        got = queue_up(sim, "abc")
+        acquired = queue_up(sim, "abc")
         await asyncio.sleep(603)  # nodes limit the wait of one request
-    await within(SOON_S, lambda: got == ["a", "b", "c"])
+    await within(SOON_S, lambda: acquired == ["a", "b", "c"])
 
 
 @pytest.mark.parametrize("fault", ["hangs", "is cut off from the others"])
 @without_faults
-async def test_a_waiter_learns_of_its_turn_although_its_node_does_not(sim: Sim, fault: str) -> None:
+async def test_waiter_acquires_lock_when_its_node_hangs_or_is_partitioned(sim: Sim, fault: str) -> None:
     cluster = sim._run.cluster
-    got = list[int]()
-    node = next(each for each in cluster.servers.values() if not each.is_leader)
+    fencing_tokens = list[int]()
+    node = next(server for server in cluster.servers.values() if not server.is_leader)
     others = [url for url in cluster.endpoints if node.name not in url]
 
     async def waiter(_: AsyncClient) -> None:
         client = AsyncClient([f"http://{node.name}:2", *others], learn=False)
         async with client.lock("job", ttl=TTL_S) as lock:
-            got.append(lock.fencing_token)
+            fencing_tokens.append(lock.fencing_token)
 
     async with AsyncClient(others, learn=False).lock("job", ttl=60):
         sim.process("waiter", waiter)
@@ -187,21 +187,21 @@ async def test_a_waiter_learns_of_its_turn_although_its_node_does_not(sim: Sim, 
             node.pause()
         else:
             cluster.network.cut_links(cluster.network.node_links(node.name))
-    await within(SOON_S, lambda: got)
+    await within(SOON_S, lambda: fencing_tokens)
 
 
 @behind_proxies
 @without_faults
-async def test_a_limited_wait_ends_in_time_and_leaves_the_queue(
+async def test_lock_wait_behind_proxy_times_out_on_time_and_leaves_queue(
     sim: Sim, idle_s: float, manner: ProxyIdleAction
 ) -> None:
     waited_s = []
 
     async def waiter(client: AsyncClient) -> None:
-        began_s = sim.now
+        started_s = sim.now
         with suppress(LockHeld):
             await client.lock("job", wait=40).acquire()
-        waited_s.append(sim.now - began_s)
+        waited_s.append(sim.now - started_s)
 
     use_proxy(sim, idle_s, manner)
     async with sim.client().lock("job", ttl=60):
@@ -212,22 +212,22 @@ async def test_a_limited_wait_ends_in_time_and_leaves_the_queue(
 
 
 @without_faults
-async def test_a_waiter_outlasts_an_outage_that_its_lease_does(sim: Sim) -> None:
+async def test_lock_waiter_survives_outage_shorter_than_its_lease(sim: Sim) -> None:
     world = sim._run.world
     async with sim.client().lock("job", ttl=60) as lock:
-        got = queue_up(sim, "a")
+        acquired = queue_up(sim, "a")
         await asyncio.sleep(21)
         for server in sim._run.cluster.servers.values():
             world.call_later(0.0, server.kill)
             world.call_later(15_000.0, server.start)
         await asyncio.sleep(25)
         assert (await sim.client().read("k")).revision == lock.fencing_token + 1
-    await within(SOON_S, lambda: got)
+    await within(SOON_S, lambda: acquired)
 
 
 @behind_proxies
 @without_faults
-async def test_followers_go_on_through_proxies_and_restarts(
+async def test_watchers_see_change_despite_proxy_timeouts_and_restarts(
     sim: Sim, idle_s: float, manner: ProxyIdleAction
 ) -> None:
     done = set()
@@ -257,26 +257,26 @@ async def end_leases(client: AsyncClient) -> None:
 
 
 @without_faults
-async def test_a_poll_from_now_sees_a_change_between_two_of_its_requests(sim: Sim) -> None:
-    found = []
+async def test_poll_without_revision_sees_change_made_between_its_requests(sim: Sim) -> None:
+    results = []
 
     async def poller(client: AsyncClient) -> None:
-        found.append(await client.poll("k", wait=120))
+        results.append(await client.poll("k", wait=120))
 
     use_proxy(sim, 2, "drops")
     sim.process("poller", poller)
     await asyncio.sleep(3)
     put = await sim.client().put("k", "v")
-    await within(SOON_S, lambda: found)
-    assert found[0] is not None
-    assert found[0].revision == put.revision
+    await within(SOON_S, lambda: results)
+    assert results[0] is not None
+    assert results[0].revision == put.revision
 
 
 # -- the fault -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.deep
-def test_seeds_have_proxies_that_end_idle_connections() -> None:
+def test_simulate_injects_proxy_that_returns_504_on_idle_connection() -> None:
     @simulate(seeds=30, duration=1)
     async def test(sim: Sim) -> None:
         async def idle(_: AsyncClient) -> None:
@@ -294,7 +294,7 @@ def test_seeds_have_proxies_that_end_idle_connections() -> None:
 
 
 @pytest.mark.parametrize("kind", ["balancer", "foreign_server"])
-def test_counters_stay_exact_behind_load_balancers_and_with_other_servers(
+def test_counter_stays_exact_with_load_balancer_or_non_node_server(
     monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     only(monkeypatch, "commit", "kill_leader")
@@ -307,7 +307,7 @@ def test_counters_stay_exact_behind_load_balancers_and_with_other_servers(
         async def count(client: AsyncClient) -> None:
             for number in range(1, 6):
                 assert (await client.increment("n", timeout=120)).value == number
-            injected.update(each.kind for each in sim._run.faults.injected)
+            injected.update(fault.kind for fault in sim._run.faults.injected)
 
         sim.process("a", count)
 

@@ -1,4 +1,4 @@
-"""The clients of simulated programs use WebSockets, as real clients do."""
+"""Tests for WebSocket use by the clients of simulated programs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def count(client: AsyncClient) -> None:
 
 
 def played() -> SimWorld:
-    """Plays a seed in which a client is still open at the end."""
+    """Run a seed in which a client is still open at the end."""
     worlds = []
 
     @simulate(seeds=1, duration=4)
@@ -38,7 +38,7 @@ def played() -> SimWorld:
     return worlds.pop()
 
 
-def test_a_proxy_in_the_environment_changes_no_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_http_proxy_variable_does_not_change_simulation_trace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("http_proxy", raising=False)
     monkeypatch.delenv("HTTP_PROXY", raising=False)
     digest = played().trace_digest
@@ -46,22 +46,22 @@ def test_a_proxy_in_the_environment_changes_no_run(monkeypatch: pytest.MonkeyPat
     assert played().trace_digest == digest
 
 
-def test_an_open_socket_does_not_keep_its_run_in_memory() -> None:
+def test_open_websocket_does_not_keep_finished_simulation_in_memory() -> None:
     world = weakref.ref(played())
     gc.collect()
     assert world() is None
 
 
 @pytest.mark.parametrize("passes_upgrade", [True, False])
-def test_calls_use_a_socket_if_the_proxy_lets_them(passes_upgrade: bool) -> None:
+def test_calls_use_websocket_only_if_proxy_passes_upgrade(passes_upgrade: bool) -> None:
     @without_faults
     async def run(sim: Sim) -> None:
         sim._run.sockets.proxy = ProxyConfig({"test"}, 60_000.0, "answers", passes_upgrade)
         async with AsyncClient(learn=False) as client:
             over_rest: list[Any] = []
             send_attempt = client._executor.sender.send_attempt
-            vars(client._executor.sender)["send_attempt"] = lambda each: (
-                over_rest.append(each) or send_attempt(each)
+            vars(client._executor.sender)["send_attempt"] = lambda attempt: (
+                over_rest.append(attempt) or send_attempt(attempt)
             )  # type: ignore[func-returns-value]
             for number in range(1, 11):
                 assert (await client.increment("count")).value == number

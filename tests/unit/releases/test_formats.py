@@ -1,4 +1,4 @@
-"""Files from before 0.1 are refused. tests/system/releases reads the files of the releases."""
+"""Tests for rejecting files from before 0.1. tests/system/releases covers the files of releases."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.backup.files import started
 from tests.support.releases import OLDER
 
 
-def test_the_data_of_an_older_build_is_refused_and_left_untouched(tmp_path: Path) -> None:
+def test_pre_release_data_directory_is_rejected_and_left_unchanged(tmp_path: Path) -> None:
     data = shutil.copytree(OLDER / "n1", tmp_path / "n1")
     before = {path.name: path.read_bytes() for path in data.iterdir()}
     with pytest.raises(FatalNodeError, match="older build"):
@@ -21,7 +21,7 @@ def test_the_data_of_an_older_build_is_refused_and_left_untouched(tmp_path: Path
     assert {path.name: path.read_bytes() for path in data.iterdir() if path.name != "LOCK"} == before
 
 
-def test_the_backup_of_an_older_build_is_refused(tmp_path: Path) -> None:
+def test_restore_rejects_pre_release_backup(tmp_path: Path) -> None:
     options = ("--id", "n1", "--cluster", "n1=127.0.0.1:9001")
     result = run("restore", OLDER / "backup.snap", "--data-dir", tmp_path / "n1", *options)
     assert result.exit_code != 0

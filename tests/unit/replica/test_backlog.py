@@ -1,4 +1,7 @@
-"""A large batch is sent again only after seconds, so a healthy cluster must not drop it, or forget it."""
+"""Tests for the leader's backlog of proposed batches.
+
+A large batch is resent only after seconds, so a healthy cluster must not drop it.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ LARGE = b"x" * (1 << 20)  # a follower sends it again after 8 s
 
 
 def full_leader(max_backlog_batches: int = 16) -> tuple[Cluster, Server]:
-    """Nothing is committed until ``cluster.drop`` is cleared."""
+    """Fill a leader's pending bytes. Nothing is committed until ``cluster.drop`` is cleared."""
     cluster = Cluster(node_limits=RaftLimits(max_pending_bytes=100, max_backlog_batches=max_backlog_batches))
     leader = cluster.elect()
     cluster.drop = {AppendEntries}
@@ -33,7 +36,7 @@ def backlog(leader: Server) -> list[str]:
     return [sender for sender, _ in role.backlog]
 
 
-def test_a_large_value_is_appended_as_soon_as_the_leader_has_room() -> None:
+def test_backlogged_large_write_commits_once_leader_has_capacity() -> None:
     """Seed 719879 of the simulator."""
     cluster, _ = full_leader()
     follower = cluster.followers[0]
@@ -44,7 +47,7 @@ def test_a_large_value_is_appended_as_soon_as_the_leader_has_room() -> None:
     assert isinstance(follower.answer(b"large"), PutResult)
 
 
-def test_a_large_value_is_appended_as_soon_as_a_transfer_has_failed() -> None:
+def test_backlogged_large_write_commits_after_failed_leadership_transfer() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     target, follower = cluster.followers
@@ -59,7 +62,7 @@ def test_a_large_value_is_appended_as_soon_as_a_transfer_has_failed() -> None:
     assert isinstance(follower.answer(b"large"), PutResult)
 
 
-def test_writes_keep_the_order_of_their_arrival_also_those_of_the_leader() -> None:
+def test_backlog_keeps_arrival_order_of_leader_and_follower_writes() -> None:
     cluster, leader = full_leader()
     writers = [cluster.followers[1], leader, cluster.followers[0]]
     for writer in writers:
@@ -67,10 +70,10 @@ def test_writes_keep_the_order_of_their_arrival_also_those_of_the_leader() -> No
         cluster.settle()
     cluster.drop = set()
     cluster.advance(1000)
-    assert [each.answer(each.name.encode()) for each in writers] == [PutResult(n, 1) for n in (2, 3, 4)]
+    assert [writer.answer(writer.name.encode()) for writer in writers] == [PutResult(n, 1) for n in (2, 3, 4)]
 
 
-def test_copies_take_no_room_in_the_backlog() -> None:
+def test_resent_batch_is_not_duplicated_in_backlog() -> None:
     cluster, leader = full_leader()
     follower = cluster.followers[0]
     follower.put(b"small")
@@ -78,8 +81,8 @@ def test_copies_take_no_room_in_the_backlog() -> None:
     assert backlog(leader) == [follower.name]
 
 
-def test_each_member_has_a_limited_share_of_the_backlog() -> None:
-    """Members give batches up when their requests time out, and then send new ones."""
+def test_backlog_limit_applies_per_member() -> None:
+    """Members abandon batches when their requests time out, and then send new ones."""
     cluster, leader = full_leader(max_backlog_batches=2)
     busy, other = cluster.followers
     for number in range(5):
@@ -91,7 +94,7 @@ def test_each_member_has_a_limited_share_of_the_backlog() -> None:
     assert sorted(backlog(leader)) == sorted([busy.name, leader.name] * 2 + [other.name])
 
 
-def test_batches_that_were_given_up_make_room_for_a_new_one() -> None:
+def test_timed_out_batches_do_not_keep_new_batch_out_of_backlog() -> None:
     cluster, _ = full_leader(max_backlog_batches=2)
     follower = cluster.followers[0]
     for number in range(2):
@@ -104,22 +107,22 @@ def test_batches_that_were_given_up_make_room_for_a_new_one() -> None:
     assert isinstance(follower.answer(b"large"), PutResult)
 
 
-def test_a_turn_follows_when_the_disk_of_the_leader_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_on_persisted_requests_turn_when_backlog_can_be_appended(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(node_limits=RaftLimits(max_pending_bytes=100))
     leader = cluster.elect()
     persisted = leader.replica.node.on_persisted
-    marks = list[StorageWriteId]()
-    monkeypatch.setattr(leader.replica.node, "on_persisted", marks.append)
+    write_ids = list[StorageWriteId]()
+    monkeypatch.setattr(leader.replica.node, "on_persisted", write_ids.append)
     leader.put(b"first", b"x" * 200)
     cluster.settle()
     cluster.followers[0].put(b"second")
     cluster.settle()
     assert backlog(leader)
-    assert persisted(marks[-1])
+    assert persisted(write_ids[-1])
 
 
 @pytest.mark.parametrize("value_bytes", [4 << 20, (8 << 20) - 1000, MAX_BODY_BYTES])
-def test_a_follower_forwards_no_more_than_its_send_queue_holds(
+def test_follower_forwards_no_more_than_send_queue_holds(
     value_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = Cluster()
@@ -130,11 +133,11 @@ def test_a_follower_forwards_no_more_than_its_send_queue_holds(
     for number in range((48 << 20) // value_bytes):
         follower.put(b"%d" % number, bytes(value_bytes))
         follower.turn()
-    sizes = [len(encode_envelope(each)) for each in sent if isinstance(each.message, Propose)]
+    sizes = [len(encode_envelope(envelope)) for envelope in sent if isinstance(envelope.message, Propose)]
     assert value_bytes < sum(sizes) < LinkLimits().max_queue_bytes
 
 
-def test_a_large_batch_that_returns_in_a_snapshot_is_answered_soon() -> None:
+def test_large_write_covered_by_snapshot_fails_early_with_unknown_outcome() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     follower = cluster.followers[0]

@@ -1,4 +1,4 @@
-"""What makes a batch, and when the next one leaves."""
+"""Tests for the limits on batch size and on in-flight batches."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftkv.state_machine.commands.results import PutResult
 from tests.support.replica.harness import Cluster
 
 
-def test_what_is_asked_in_one_turn_is_one_entry() -> None:
+def test_writes_proposed_in_same_turn_share_one_log_entry() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     before = leader.replica.node.log.last_index
@@ -21,7 +21,7 @@ def test_what_is_asked_in_one_turn_is_one_entry() -> None:
     assert [leader.answer(b"key%d" % i) for i in range(50)] == [PutResult(i + 1, 1) for i in range(50)]
 
 
-def test_while_batches_are_under_way_commands_gather_into_the_next() -> None:
+def test_commands_accumulate_into_next_batch_at_inflight_limit() -> None:
     cluster = Cluster(limits=ReplicaLimits(max_inflight_batches=2))
     leader = cluster.elect()
     before = leader.replica.node.log.last_index
@@ -38,7 +38,7 @@ def test_while_batches_are_under_way_commands_gather_into_the_next() -> None:
 
 
 @pytest.mark.parametrize("limits", [{"max_batch_commands": 5}, {"max_batch_bytes": 1000}], ids=str)
-def test_only_a_full_batch_joins_many_that_are_under_way(limits: dict[str, int]) -> None:
+def test_only_full_batches_are_sent_beyond_partial_inflight_limit(limits: dict[str, int]) -> None:
     cluster = Cluster(limits=ReplicaLimits(max_inflight_batches=4, max_inflight_partial=2, **limits))
     leader = cluster.elect()
     before = leader.replica.node.log.last_index
@@ -57,7 +57,7 @@ def test_only_a_full_batch_joins_many_that_are_under_way(limits: dict[str, int])
     assert len(leader.answers) == 18
 
 
-def test_a_batch_waits_until_it_is_as_large_as_the_one_in_flight() -> None:
+def test_batch_waits_until_as_large_as_inflight_batch() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     cluster.drop = {AppendEntries}
@@ -68,7 +68,7 @@ def test_a_batch_waits_until_it_is_as_large_as_the_one_in_flight() -> None:
         assert leader.replica.pending_counts["batches"] == batches
 
 
-def test_a_small_batch_does_not_wait_for_one_that_may_be_lost() -> None:
+def test_small_batch_stops_waiting_for_stalled_inflight_batch() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     cluster.drop = {AppendEntries}
@@ -80,7 +80,7 @@ def test_a_small_batch_does_not_wait_for_one_that_may_be_lost() -> None:
     assert leader.replica.pending_counts["batches"] == 2
 
 
-def test_a_batch_is_bounded_in_commands_and_in_bytes() -> None:
+def test_batch_size_is_limited_by_command_count_and_bytes() -> None:
     cluster = Cluster(
         limits=ReplicaLimits(max_batch_commands=3, max_batch_bytes=1000, max_inflight_batches=99)
     )

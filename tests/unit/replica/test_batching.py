@@ -1,4 +1,4 @@
-"""Batches are filled by estimated cost, and neither lease renewals nor other commands starve."""
+"""Tests for filling batches by estimated cost, without starving lease renewals or other commands."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ RENEWALS = {
 
 
 @pytest.mark.parametrize("with_cheap_commands", [False, True])
-def test_small_expensive_commands_are_logged_once(with_cheap_commands: bool) -> None:
+def test_small_expensive_commands_are_each_proposed_only_once(with_cheap_commands: bool) -> None:
     cluster = upgraded()
     follower = cluster.followers[0]
     commands = [SMALL_EXPENSIVE]
@@ -54,7 +54,9 @@ def test_small_expensive_commands_are_logged_once(with_cheap_commands: bool) -> 
     [(costly(), 4), (LARGE, 16), (SMALL_EXPENSIVE, 3 * 16)],
     ids=["expensive", "large", "small expensive"],
 )
-def test_renewal_waits_only_for_batches_in_flight(renewal: Command, command: bytes, max_ahead: int) -> None:
+def test_lease_renewal_waits_only_for_inflight_batches(
+    renewal: Command, command: bytes, max_ahead: int
+) -> None:
     cluster = upgraded()
     leader = cluster.leader
     ask(leader, "grant", encode_grant(60_000, 7))
@@ -70,7 +72,7 @@ def test_renewal_waits_only_for_batches_in_flight(renewal: Command, command: byt
     assert isinstance(leader.answer("renewal"), LeaseResult)
 
 
-def test_renewals_do_not_starve_large_command() -> None:
+def test_lease_renewals_do_not_starve_large_command() -> None:
     cluster = upgraded()
     leader = cluster.leader
     leader.answers.clear()
@@ -82,7 +84,7 @@ def test_renewals_do_not_starve_large_command() -> None:
     assert list(leader.answers).index("large") < batch_size
 
 
-def test_postponed_command_is_not_overtaken_again() -> None:
+def test_postponed_command_is_applied_before_later_command() -> None:
     cluster = upgraded()
     leader = cluster.leader
     for ticket in ("first", "postponed"):

@@ -1,4 +1,4 @@
-"""No entry is appended that couldn't be replicated, and the largest one can."""
+"""Tests for the entry size limit, which ensures that every appended entry can be replicated."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ VALUE_BYTES = MAX_COMMAND_BYTES - (len(encode_put(b"k", bytes(1 << 16))) - (1 <<
 
 
 @pytest.mark.parametrize("is_leader", [True, False])
-def test_a_command_that_is_too_large_is_rejected(is_leader: bool) -> None:
+def test_oversized_command_is_rejected_without_being_appended(is_leader: bool) -> None:
     cluster = Cluster()
     leader = cluster.elect()
     server = leader if is_leader else cluster.followers[0]
@@ -32,7 +32,7 @@ def test_a_command_that_is_too_large_is_rejected(is_leader: bool) -> None:
     assert (raised.value.outcome, leader.replica.node.log.last_index) == (Outcome.NOT_APPLIED, last_index)
 
 
-def test_the_leader_ignores_a_batch_that_is_too_large() -> None:
+def test_leader_ignores_oversized_forwarded_batch() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     follower = cluster.followers[0]
@@ -44,13 +44,13 @@ def test_the_leader_ignores_a_batch_that_is_too_large() -> None:
     assert node.log.last_index == last_index
 
 
-def test_an_entry_of_any_kind_that_is_too_large_is_a_broken_invariant() -> None:
+def test_appending_oversized_config_entry_raises_invariant_violation() -> None:
     node = Cluster().elect().replica.node
     with pytest.raises(InvariantViolation, match="couldn't be replicated"):
         node._replication.append(node._state.role, EntryKind.CONFIG, bytes(MAX_ENTRY_BYTES + 1))
 
 
-def test_the_largest_command_fits_into_a_link_behind_all_others() -> None:
+def test_largest_command_commits_and_fits_frame_and_send_queue_limits() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     follower = cluster.followers[0]
@@ -64,5 +64,5 @@ def test_the_largest_command_fits_into_a_link_behind_all_others() -> None:
     assert size_bytes + ReplicaLimits().max_inflight_bytes < LinkLimits().max_queue_bytes
 
 
-def test_the_largest_value_can_be_written_and_moved() -> None:
+def test_command_size_limit_exceeds_largest_body_plus_two_chunks() -> None:
     assert MAX_BODY_BYTES + 2 * CHUNK_BYTES < MAX_COMMAND_BYTES

@@ -1,4 +1,4 @@
-"""Leases over several leaders: none ends before its time, and each ends."""
+"""Tests for lease expiry across leader changes: every lease expires, and none expires early."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def ask(cluster: Cluster, server: Server, command: bytes, ticket: str) -> object
 
 
 def keep_house(cluster: Cluster) -> None:
-    """As ``server/monitors/housekeeping.py`` does: who leads says when a lease is due."""
+    """Make the leader propose a tick when a lease is due, like ``server/monitors/housekeeping.py``."""
     for server in cluster.living:
         now_ms = server.replica.node.cluster_time_ms
         if now_ms is not None and server.machine.next_expiry_ms <= now_ms:
@@ -41,7 +41,7 @@ def has_it(server: Server) -> bool:
 
 
 @pytest.mark.parametrize("seed", range(scaled(4)))
-def test_no_leader_shortens_a_lease_and_none_keeps_it_for_ever(seed: int) -> None:
+def test_lease_expires_but_never_early_across_leader_crashes(seed: int) -> None:
     cluster = Cluster(seed=seed)
     leader = cluster.elect()
     assert isinstance(ask(cluster, leader, encode_level(FEATURE_LEVEL), "level"), EmptyResult)
@@ -78,8 +78,8 @@ def test_no_leader_shortens_a_lease_and_none_keeps_it_for_ever(seed: int) -> Non
     assert len({server.machine.checksum for server in cluster.living}) == 1
 
 
-def test_a_lease_ends_in_an_idle_cluster_whose_leader_changes_all_the_time() -> None:
-    """A key of its own is all that was ever written, and no leader lasts as long as it."""
+def test_ttl_key_expires_in_idle_cluster_despite_frequent_leader_changes() -> None:
+    """The key is the only one ever written, and no leader lasts as long as its TTL."""
     cluster = Cluster()
     leader = cluster.elect()
     assert isinstance(ask(cluster, leader, encode_level(FEATURE_LEVEL), "level"), EmptyResult)

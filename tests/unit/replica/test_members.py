@@ -1,6 +1,4 @@
-"""A requested membership change is answered when it is decided and applied where it was asked, or when it
-won't be.
-"""
+"""Tests for membership change requests, which complete when applied on the requesting node, or fail."""
 
 from __future__ import annotations
 
@@ -46,7 +44,7 @@ def request(
     force: bool = False,
     timeout_ms: float = 5000,
 ) -> None:
-    """Its ticket is "request"."""
+    """Request a membership change with the ticket "request"."""
     server.replica.change_members(change, force, "request", cluster.now_ms + timeout_ms)
 
 
@@ -57,7 +55,7 @@ def elected(size: int = 3) -> Cluster:
 
 
 def failure(server: Server, kind: type[RaftkvError], outcome: Outcome) -> str:
-    """The detail of the one error that "request" was answered with."""
+    """Check the type and outcome of the error for the ticket "request", and return its message."""
     error = server.answer("request")
     assert isinstance(error, kind)
     assert error.outcome is outcome
@@ -71,19 +69,19 @@ def voters(server: Server) -> tuple[NodeId, ...]:
 
 
 @pytest.mark.parametrize("through_the_leader", [False, True])
-def test_a_voter_is_removed(through_the_leader: bool) -> None:
-    """Answered when the last entry of the change is applied, with its index."""
+def test_voter_removal_returns_index_of_applied_final_membership(through_the_leader: bool) -> None:
     cluster = elected()
-    leader, (other, gone) = cluster.leader, cluster.followers
-    asked = leader if through_the_leader else other
-    request(cluster, asked, RemoveMember(gone.name))
+    leader = cluster.leader
+    other, gone = cluster.followers
+    requester = leader if through_the_leader else other
+    request(cluster, requester, RemoveMember(gone.name))
     cluster.advance(100)
-    assert asked.answer("request") == asked.replica.node.membership_index  # type: ignore[comparison-overlap]
-    assert asked.replica.last_applied >= asked.replica.node.membership_index
-    assert voters(asked) == tuple(sorted((leader.name, other.name)))
+    assert requester.answer("request") == requester.replica.node.membership_index  # type: ignore[comparison-overlap]
+    assert requester.replica.last_applied >= requester.replica.node.membership_index
+    assert voters(requester) == tuple(sorted((leader.name, other.name)))
 
 
-def test_it_is_not_answered_before_the_joint_membership_is_left() -> None:
+def test_change_does_not_complete_until_joint_consensus_ends() -> None:
     cluster = elected()
     leader = cluster.leader
     gone = cluster.followers[1]
@@ -101,7 +99,7 @@ def test_it_is_not_answered_before_the_joint_membership_is_left() -> None:
 
 
 @pytest.mark.parametrize("self_asked", [False, True])
-def test_who_asks_for_its_own_removal_hears_of_it(self_asked: bool) -> None:
+def test_node_requesting_its_own_removal_receives_result(self_asked: bool) -> None:
     """A follower, or the leader, which then transfers its leadership."""
     cluster = elected()
     gone = cluster.followers[0] if self_asked else cluster.leader
@@ -112,7 +110,7 @@ def test_who_asks_for_its_own_removal_hears_of_it(self_asked: bool) -> None:
     assert cluster.leader is not gone
 
 
-def test_a_removal_that_a_peer_reports_outlasts_the_memberships_before_it() -> None:
+def test_reported_removal_is_not_cleared_by_applying_earlier_membership() -> None:
     cluster = elected()
     behind = cluster.followers[0].replica
     assert behind.up_to_date_at_ms > -inf
@@ -123,14 +121,13 @@ def test_a_removal_that_a_peer_reports_outlasts_the_memberships_before_it() -> N
     assert (behind.up_to_date_at_ms, behind.proven_up_to_date_at_ms) == (-inf, -inf)
 
 
-def test_a_reported_removal_is_ignored_if_that_entry_is_already_applied() -> None:
+def test_reported_removal_is_ignored_if_its_index_is_already_applied() -> None:
     member = elected().followers[0].replica
     member.on_removal_reported(member.last_applied)
     assert member.up_to_date_at_ms > -inf
 
 
-def test_a_cluster_grows_and_shrinks_while_clients_write() -> None:
-    """1, 3, 1 members: every write is applied, at whichever member it was asked."""
+def test_all_writes_succeed_while_cluster_grows_and_shrinks() -> None:
     cluster = elected(1)
     first = cluster["n1"]
     written = 0
@@ -152,32 +149,33 @@ def test_a_cluster_grows_and_shrinks_while_clients_write() -> None:
         assert cluster["n3"].answers.pop("request")
     assert voters(cluster["n3"]) == (N3,)
     for number in range(1, written + 1):
-        asked = first if number <= 40 else cluster["n3"]
-        assert isinstance(asked.answer(b"%d" % number), PutResult)
+        writer = first if number <= 40 else cluster["n3"]
+        assert isinstance(writer.answer(b"%d" % number), PutResult)
 
 
-def test_a_learner_is_added_and_promoted_on_request() -> None:
+def test_learner_added_without_auto_promotion_becomes_voter_on_request() -> None:
     cluster = elected()
-    asked = cluster.followers[0]
+    requester = cluster.followers[0]
     server = cluster.join("n4")
-    request(cluster, asked, AddLearner(N4, "n4:1", promote=False))
+    request(cluster, requester, AddLearner(N4, "n4:1", promote=False))
     cluster.advance(1000)
-    assert asked.answers.pop("request")
-    assert N4 not in voters(asked)
-    request(cluster, asked, PromoteLearner(N4))
+    assert requester.answers.pop("request")
+    assert N4 not in voters(requester)
+    request(cluster, requester, PromoteLearner(N4))
     cluster.advance(100)
-    assert asked.answers.pop("request")
-    assert N4 in voters(asked)
-    assert server.replica.node.membership == asked.replica.node.membership
+    assert requester.answers.pop("request")
+    assert N4 in voters(requester)
+    assert server.replica.node.membership == requester.replica.node.membership
 
 
-def test_a_new_member_votes_once_its_data_directory_is_registered() -> None:
-    """Else another disk could take its place unnoticed. Also where no other is registered: after changes that
-    an operator forced, none may be left.
+def test_learner_is_promoted_only_after_its_data_directory_is_registered() -> None:
+    """Otherwise another disk could replace it unnoticed.
+
+    This also holds if no other directory is registered, which can happen after forced changes.
     """
     cluster = elected()
     leader = cluster.leader
-    leader.replica.node._state.directory_id = "own"  # as all nodes have but those of tests
+    leader.replica.node._state.directory_id = "own"  # only test nodes have no directory ID
     cluster.join("n4")
     request(cluster, leader, AddLearner(N4, "n4:1"))
     cluster.advance(1000)
@@ -189,8 +187,8 @@ def test_a_new_member_votes_once_its_data_directory_is_registered() -> None:
     assert N4 in voters(leader)
 
 
-def test_a_new_member_may_start_again_with_an_empty_disk_before_it_is_registered() -> None:
-    """It never caught up: the leader went on where the former disk ended."""
+def test_unregistered_learner_catches_up_after_restart_with_empty_disk() -> None:
+    """Regression: the leader kept replicating from the end of the previous disk's log."""
     cluster = elected()
     server = cluster.join("n4")
     request(cluster, cluster.leader, AddLearner(N4, "n4:1", promote=False))
@@ -203,26 +201,27 @@ def test_a_new_member_may_start_again_with_an_empty_disk_before_it_is_registered
     assert server.entries == cluster.leader.entries
 
 
-def test_what_is_there_already_is_done() -> None:
+def test_removing_non_member_succeeds_without_changing_membership() -> None:
     cluster = elected()
-    asked = cluster.followers[0]
-    request(cluster, asked, RemoveMember(NodeId("n9")))
+    requester = cluster.followers[0]
+    request(cluster, requester, RemoveMember(NodeId("n9")))
     cluster.settle()
-    assert isinstance(asked.answer("request"), int)
-    assert asked.replica.node.membership_index == 0
+    assert isinstance(requester.answer("request"), int)
+    assert requester.replica.node.membership_index == 0
 
 
-def test_what_cannot_be_is_refused() -> None:
+def test_promoting_non_member_is_rejected() -> None:
     cluster = elected()
-    asked = cluster.followers[0]
-    request(cluster, asked, PromoteLearner(NodeId("n9")))
+    requester = cluster.followers[0]
+    request(cluster, requester, PromoteLearner(NodeId("n9")))
     cluster.settle()
-    assert "n9 is not a member" in failure(asked, ChangeRefused, Outcome.NOT_APPLIED)
+    assert "n9 is not a member" in failure(requester, ChangeRefused, Outcome.NOT_APPLIED)
 
 
-def test_without_enough_healthy_voters_it_is_refused_unless_forced() -> None:
+def test_removal_is_rejected_only_if_too_few_voters_would_be_reachable() -> None:
     cluster = elected()
-    leader, (other, dead) = cluster.leader, cluster.followers
+    leader = cluster.leader
+    other, dead = cluster.followers
     cluster.kill(dead)
     cluster.advance(700)
     request(cluster, leader, RemoveMember(other.name))
@@ -234,10 +233,11 @@ def test_without_enough_healthy_voters_it_is_refused_unless_forced() -> None:
     assert isinstance(leader.answer("request"), int)
 
 
-def test_who_has_just_died_is_not_counted_on() -> None:
-    """Heard within an election timeout, but its link is lost: a majority with it would be none."""
+def test_removal_is_rejected_if_new_quorum_needs_just_disconnected_voter() -> None:
+    """The dead voter responded within the last election timeout, but its connection is lost."""
     cluster = elected()
-    leader, (dead, other) = cluster.leader, cluster.followers
+    leader = cluster.leader
+    dead, other = cluster.followers
     cluster.kill(dead)
     request(cluster, leader, RemoveMember(other.name))
     cluster.advance(50)
@@ -245,9 +245,10 @@ def test_who_has_just_died_is_not_counted_on() -> None:
     assert len(voters(leader)) == 3
 
 
-def test_the_second_waits_for_the_first() -> None:
+def test_two_concurrent_membership_changes_both_succeed() -> None:
     cluster = elected()
-    leader, (other, gone) = cluster.leader, cluster.followers
+    leader = cluster.leader
+    other, gone = cluster.followers
     request(cluster, leader, RemoveMember(gone.name))
     leader.replica.change_members(UpdateAddress(other.name, "x:1"), False, "second", cluster.now_ms + 5000)
     cluster.advance(1000)
@@ -256,8 +257,7 @@ def test_the_second_waits_for_the_first() -> None:
     assert leader.replica.node.membership.get_address(other.name) == "x:1"
 
 
-def test_one_that_never_gets_its_turn_is_not_applied() -> None:
-    """Behind a change that can't be decided."""
+def test_change_queued_behind_uncommitted_change_fails_as_not_applied() -> None:
     cluster = elected()
     leader = cluster.leader
     followers = cluster.followers
@@ -273,37 +273,41 @@ def test_one_that_never_gets_its_turn_is_not_applied() -> None:
 
 
 @pytest.mark.parametrize("lost", [ChangeMembers, ChangeMembersReply])
-def test_a_lost_message_is_made_up_for(lost: type[ChangeMembers | ChangeMembersReply]) -> None:
+def test_change_is_retried_after_lost_request_or_reply(
+    lost: type[ChangeMembers | ChangeMembersReply],
+) -> None:
     cluster = elected()
-    leader, (asked, gone) = cluster.leader, cluster.followers
+    leader = cluster.leader
+    requester, gone = cluster.followers
     cluster.drop = {lost}
-    request(cluster, asked, RemoveMember(gone.name))
+    request(cluster, requester, RemoveMember(gone.name))
     cluster.advance(200)
-    assert not asked.answers
+    assert not requester.answers
     cluster.drop = set()
     cluster.advance(400)
-    assert isinstance(asked.answer("request"), int)
-    assert voters(asked) == voters(leader) == tuple(sorted((leader.name, asked.name)))
+    assert isinstance(requester.answer("request"), int)
+    assert voters(requester) == voters(leader) == tuple(sorted((leader.name, requester.name)))
 
 
-def test_what_an_old_leader_took_and_lost_is_asked_of_the_next() -> None:
+def test_change_lost_with_old_leader_is_resent_to_new_leader() -> None:
     cluster = elected()
     old = cluster.leader
-    asked = cluster.followers[0]
+    requester = cluster.followers[0]
     cluster.drop = {AppendEntries}
-    request(cluster, asked, UpdateAddress(N1, "x:1"))
+    request(cluster, requester, UpdateAddress(N1, "x:1"))
     cluster.advance(20)
     cluster.kill(old)
     cluster.drop = set()
     cluster.advance(1500)
-    assert isinstance(asked.answer("request"), int)
-    assert asked.replica.node.membership.get_address(N1) == "x:1"
+    assert isinstance(requester.answer("request"), int)
+    assert requester.replica.node.membership.get_address(N1) == "x:1"
 
 
-def test_what_was_taken_may_happen_yet_though_its_leader_is_lost() -> None:
-    """The leader appends it, and is cut off with it: whoever finds it in a log may still commit it."""
+def test_change_appended_by_partitioned_leader_has_unknown_outcome() -> None:
+    """A later leader that has the entry in its log may still commit it."""
     cluster = elected()
-    leader, (_, gone) = cluster.leader, cluster.followers
+    leader = cluster.leader
+    _, gone = cluster.followers
     request(cluster, leader, RemoveMember(gone.name), timeout_ms=3000)
     leader.turn()
     assert leader.replica.node.membership.is_joint
@@ -314,39 +318,39 @@ def test_what_was_taken_may_happen_yet_though_its_leader_is_lost() -> None:
     failure(leader, NoQuorum, Outcome.UNKNOWN)
 
 
-def test_nobody_hears_it() -> None:
+def test_change_without_leader_fails_with_no_quorum_as_not_applied() -> None:
     cluster = elected()
-    asked = cluster.followers[0]
+    requester = cluster.followers[0]
     cluster.cut = {server.name for server in cluster.living}
     cluster.advance(1000)
-    request(cluster, asked, RemoveMember(N1), timeout_ms=500)
+    request(cluster, requester, RemoveMember(N1), timeout_ms=500)
     cluster.advance(600)
-    failure(asked, NoQuorum, Outcome.NOT_APPLIED)
+    failure(requester, NoQuorum, Outcome.NOT_APPLIED)
 
 
-def test_an_answer_that_never_comes_is_unknown() -> None:
+def test_change_without_reply_times_out_with_unknown_outcome() -> None:
     cluster = elected()
-    asked = cluster.followers[0]
+    requester = cluster.followers[0]
     cluster.drop = {ChangeMembersReply}
-    request(cluster, asked, UpdateAddress(N1, "x:1"), timeout_ms=500)
+    request(cluster, requester, UpdateAddress(N1, "x:1"), timeout_ms=500)
     cluster.advance(600)
-    failure(asked, TimedOut, Outcome.UNKNOWN)
+    failure(requester, TimedOut, Outcome.UNKNOWN)
 
 
-def test_a_node_that_stops_answers() -> None:
+def test_shutdown_fails_unsent_change_as_not_applied_and_sent_change_as_unknown() -> None:
     cluster = elected()
-    asked = cluster.followers[0]
-    request(cluster, asked, UpdateAddress(N1, "x:1"))
-    answers = dict(asked.replica.fail_pending_requests(ShuttingDown, "stopping"))
+    requester = cluster.followers[0]
+    request(cluster, requester, UpdateAddress(N1, "x:1"))
+    answers = dict(requester.replica.fail_pending_requests(ShuttingDown, "stopping"))
     assert isinstance(answers["request"], ShuttingDown)
     assert answers["request"].outcome is Outcome.NOT_APPLIED
-    request(cluster, asked, UpdateAddress(N1, "x:1"))
-    asked.turn()
-    answers = dict(asked.replica.fail_pending_requests(ShuttingDown, "stopping"))
+    request(cluster, requester, UpdateAddress(N1, "x:1"))
+    requester.turn()
+    answers = dict(requester.replica.fail_pending_requests(ShuttingDown, "stopping"))
     assert answers["request"].outcome is Outcome.UNKNOWN
 
 
-def test_only_so_many_wait() -> None:
+def test_change_beyond_pending_limit_raises_too_many_requests() -> None:
     cluster = elected()
     for _ in range(MAX_PENDING_CHANGES):
         request(cluster, cluster.leader, UpdateAddress(N1, "x:1"))
@@ -355,7 +359,7 @@ def test_only_so_many_wait() -> None:
     assert cluster.leader.replica.pending_counts["changes"] == MAX_PENDING_CHANGES
 
 
-def test_a_joining_node_gets_a_snapshot_and_the_membership_in_it() -> None:
+def test_node_joined_by_snapshot_has_leader_membership_also_after_restart() -> None:
     cluster = elected()
     leader = cluster.leader
     leader.put(b"k")
@@ -378,15 +382,15 @@ def test_a_joining_node_gets_a_snapshot_and_the_membership_in_it() -> None:
     assert server.replica.node.membership.get_address(N1) == "x:1"
 
 
-def test_rejected_resend_of_an_applied_change_has_an_unknown_outcome() -> None:
+def test_rejected_resend_of_applied_change_has_unknown_outcome() -> None:
     cluster = elected()
-    asked, moved = cluster.followers
+    requester, moved = cluster.followers
     cluster.drop = {ChangeMembersReply}
-    request(cluster, asked, UpdateAddress(moved.name, "x:1"))
+    request(cluster, requester, UpdateAddress(moved.name, "x:1"))
     cluster.advance(100)
-    assert asked.replica.node.membership.get_address(moved.name) == "x:1"
+    assert requester.replica.node.membership.get_address(moved.name) == "x:1"
     request(cluster, cluster.leader, RemoveMember(moved.name))
     cluster.advance(100)
     cluster.drop = set()
     cluster.advance(400)
-    assert "is not a member" in failure(asked, ChangeRefused, Outcome.UNKNOWN)
+    assert "is not a member" in failure(requester, ChangeRefused, Outcome.UNKNOWN)

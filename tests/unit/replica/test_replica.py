@@ -1,4 +1,4 @@
-"""Writes, barriers and deadlines: what a replica does with what its clients ask."""
+"""Tests for a replica's handling of writes, read barriers and deadlines."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def revisions(cluster: Cluster) -> set[int]:
     return {server.machine.store.revision for server in cluster.living}
 
 
-def test_a_write_is_answered_by_the_node_that_took_it_with_the_same_result_at_each() -> None:
+def test_write_on_any_node_returns_result_after_local_apply() -> None:
     cluster = Cluster()
     cluster.elect()
     for revision, server in enumerate(cluster.living, start=1):
@@ -36,7 +36,7 @@ def test_a_write_is_answered_by_the_node_that_took_it_with_the_same_result_at_ea
 
 
 @pytest.mark.parametrize("seed", range(scaled(20)))
-def test_a_write_that_waits_at_a_living_node_when_the_leader_dies_is_done_once(seed: int) -> None:
+def test_follower_writes_pending_at_leader_crash_are_applied_exactly_once(seed: int) -> None:
     cluster = Cluster(seed=seed)
     old = cluster.elect()
     survivors = cluster.followers
@@ -60,7 +60,7 @@ def test_a_write_that_waits_at_a_living_node_when_the_leader_dies_is_done_once(s
     assert revisions(cluster) == {40}
 
 
-def test_a_lost_forwarded_batch_is_handed_on_again_to_the_same_leader() -> None:
+def test_lost_forwarded_batch_is_resent() -> None:
     cluster = Cluster()
     cluster.elect()
     follower = cluster.followers[0]
@@ -73,7 +73,7 @@ def test_a_lost_forwarded_batch_is_handed_on_again_to_the_same_leader() -> None:
     assert follower.answer(b"k") == PutResult(1, 1)
 
 
-def test_a_batch_that_was_answered_late_and_sent_twice_is_applied_once() -> None:
+def test_duplicated_batch_is_applied_once() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     follower = cluster.followers[0]
@@ -88,7 +88,7 @@ def test_a_batch_that_was_answered_late_and_sent_twice_is_applied_once() -> None
     assert leader.machine.store.revision == 1
 
 
-def test_a_batch_of_an_earlier_life_is_dropped() -> None:
+def test_batch_from_previous_incarnation_is_dropped() -> None:
     cluster = Cluster()
     cluster.elect()
     follower = cluster.followers[0]
@@ -108,13 +108,13 @@ def test_a_batch_of_an_earlier_life_is_dropped() -> None:
 
 
 def minority(cluster: Cluster) -> Server:
-    """Cut everyone off from everyone; the old leader."""
+    """Isolate every node, and return the old leader."""
     leader = cluster.leader
     cluster.cut = set(cluster.membership.voters)
     return leader
 
 
-def test_without_a_majority_a_write_at_a_follower_is_definitely_not_applied() -> None:
+def test_write_on_isolated_follower_fails_as_not_applied() -> None:
     cluster = Cluster()
     cluster.elect()
     follower = cluster.followers[0]
@@ -127,7 +127,7 @@ def test_without_a_majority_a_write_at_a_follower_is_definitely_not_applied() ->
     assert error.outcome is Outcome.NOT_APPLIED
 
 
-def test_without_a_majority_a_write_in_the_leaders_log_is_unknown() -> None:
+def test_write_on_isolated_leader_fails_with_unknown_outcome() -> None:
     cluster = Cluster()
     cluster.elect()
     leader = minority(cluster)
@@ -142,7 +142,7 @@ def test_without_a_majority_a_write_in_the_leaders_log_is_unknown() -> None:
     assert cluster.leader.machine.store.revision <= 1, "it may be there now, but once"
 
 
-def test_with_a_leader_that_does_not_decide_a_write_times_out_unknown() -> None:
+def test_uncommitted_write_times_out_with_unknown_outcome() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     cluster.drop = {AppendEntries}
@@ -153,7 +153,7 @@ def test_with_a_leader_that_does_not_decide_a_write_times_out_unknown() -> None:
     assert error.outcome is Outcome.UNKNOWN
 
 
-def test_one_late_command_leaves_the_results_of_its_batch_in_place() -> None:
+def test_timed_out_command_does_not_shift_other_results_in_its_batch() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     cluster.drop = {AppendEntries}
@@ -168,7 +168,7 @@ def test_one_late_command_leaves_the_results_of_its_batch_in_place() -> None:
     assert leader.answer("c") == PutResult(3, 1)
 
 
-def test_a_barrier_sees_what_was_acknowledged_before_it_at_every_node() -> None:
+def test_read_after_barrier_sees_earlier_write_on_every_node() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     for i, reader in enumerate(cluster.living):
@@ -182,7 +182,7 @@ def test_a_barrier_sees_what_was_acknowledged_before_it_at_every_node() -> None:
         assert item.value == b"%d" % i
 
 
-def test_a_deposed_leader_answers_no_barrier() -> None:
+def test_read_barrier_on_deposed_leader_fails_with_no_quorum() -> None:
     cluster = Cluster()
     old = cluster.elect()
     cluster.cut = {old.name}
@@ -197,7 +197,7 @@ def test_a_deposed_leader_answers_no_barrier() -> None:
     assert error.outcome is Outcome.NOT_APPLIED
 
 
-def test_an_isolated_leader_that_does_not_know_it_yet_answers_no_barrier() -> None:
+def test_read_barrier_on_newly_isolated_leader_fails_with_no_quorum() -> None:
     cluster = Cluster()
     old = cluster.elect()
     cluster.cut = {old.name}
@@ -208,7 +208,7 @@ def test_an_isolated_leader_that_does_not_know_it_yet_answers_no_barrier() -> No
     assert isinstance(old.answer("r"), NoQuorum)
 
 
-def test_one_round_serves_all_barriers_that_wait() -> None:
+def test_read_barriers_start_no_heartbeat_round_while_another_is_pending() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     cluster.drop = {HeartbeatReply}
@@ -225,7 +225,7 @@ def test_one_round_serves_all_barriers_that_wait() -> None:
     assert len(leader.answers) == 101
 
 
-def test_a_lost_read_index_is_asked_again() -> None:
+def test_lost_read_index_request_is_retried() -> None:
     cluster = Cluster()
     cluster.elect()
     follower = cluster.followers[0]
@@ -237,7 +237,7 @@ def test_a_lost_read_index_is_asked_again() -> None:
     assert follower.answer("r") is None
 
 
-def test_a_barrier_waits_through_an_election() -> None:
+def test_pending_read_barrier_succeeds_after_leader_failover() -> None:
     cluster = Cluster()
     old = cluster.elect()
     survivor = cluster.followers[0]
@@ -248,23 +248,23 @@ def test_a_barrier_waits_through_an_election() -> None:
     assert survivor.answer("r") is None
 
 
-def test_too_many_waiting_requests_are_refused_at_once() -> None:
+def test_requests_beyond_waiting_limits_raise_too_many_requests() -> None:
     cluster = Cluster(limits=ReplicaLimits(max_waiting_requests=2, max_waiting_bytes=1000))
     server = cluster["n1"]
     server.put(b"a")
     with pytest.raises(TooManyRequests):
         server.put(b"b", b"x" * 1000)
     server.put(b"c")
-    with pytest.raises(TooManyRequests) as refused:
+    with pytest.raises(TooManyRequests) as raised:
         server.put(b"d")
-    assert refused.value.outcome is Outcome.NOT_APPLIED
+    assert raised.value.outcome is Outcome.NOT_APPLIED
     server.barrier("r1")
     server.barrier("r2")
     with pytest.raises(TooManyRequests):
         server.barrier("r3")
 
 
-def test_at_the_end_everyone_is_told_what_is_true_for_them() -> None:
+def test_shutdown_reports_unknown_outcome_only_for_appended_write() -> None:
     cluster = Cluster(limits=ReplicaLimits(max_inflight_batches=1))
     leader = cluster.elect()
     cluster.drop = {AppendEntries, HeartbeatReply}
@@ -273,15 +273,15 @@ def test_at_the_end_everyone_is_told_what_is_true_for_them() -> None:
     leader.put(b"not in the log")
     leader.barrier("read")
     leader.turn()
-    told = dict(leader.replica.fail_pending_requests(ShuttingDown, "stopping"))
-    assert {ticket: error.outcome for ticket, error in told.items()} == {
+    errors = dict(leader.replica.fail_pending_requests(ShuttingDown, "stopping"))
+    assert {ticket: error.outcome for ticket, error in errors.items()} == {
         b"in the log": Outcome.UNKNOWN,
         b"not in the log": Outcome.NOT_APPLIED,
         "read": Outcome.NOT_APPLIED,
     }
 
 
-def test_a_restarted_node_replays_its_log() -> None:
+def test_restarted_nodes_recover_state_by_replaying_log() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     for i in range(100):
@@ -299,7 +299,7 @@ def test_a_restarted_node_replays_its_log() -> None:
     assert cluster.leader.answer("r") is None
 
 
-def test_a_batch_that_is_stuck_holds_up_those_that_would_overgrow_the_session_table() -> None:
+def test_lost_batch_blocks_batches_beyond_inflight_sequence_span() -> None:
     cluster = Cluster(limits=ReplicaLimits(max_inflight_seq_span=3))
     cluster.elect()
     follower = cluster.followers[0]
@@ -315,12 +315,12 @@ def test_a_batch_that_is_stuck_holds_up_those_that_would_overgrow_the_session_ta
     assert len(follower.answers) == 11
 
 
-def test_a_batch_that_a_full_leader_did_not_take_is_offered_again_also_by_the_leader_itself() -> None:
+def test_batches_not_accepted_by_full_leader_are_applied_after_failover() -> None:
     cluster = Cluster(node_limits=RaftLimits(max_pending_bytes=100))
     old = cluster.elect()
     cluster.drop = {AppendEntries}
     large = cluster.followers[0]
-    large.put(b"large", b"x" * 200)  # it fills the old leader, and then itself, when it leads
+    large.put(b"large", b"x" * 200)  # fills the old leader, and later this node if it is elected
     cluster.settle()
     for server in cluster.followers:
         server.put(b"small-" + server.name.encode())
@@ -336,8 +336,8 @@ def test_a_batch_that_a_full_leader_did_not_take_is_offered_again_also_by_the_le
     assert revisions(cluster) == {3}
 
 
-def test_a_batch_that_is_handed_on_again_waits_longer_each_time() -> None:
-    """Where nothing commits, copies must not pile up in the leader's log."""
+def test_resends_of_uncommitted_batch_add_few_log_entries_and_apply_once() -> None:
+    """While nothing commits, duplicates must not pile up in the leader's log."""
     cluster = Cluster()
     leader = cluster.elect()
     cluster.drop = {AppendEntries}

@@ -1,4 +1,4 @@
-"""A replica goes on with consensus between the slices of a large command."""
+"""Tests that a replica keeps running consensus between the slices of a large command."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SLICE_MS = 10
 
 
 def deleting() -> Cluster:
-    """Each server has begun to delete the keys, and applies one slice every ``SLICE_MS``."""
+    """Return a cluster whose servers are applying a range delete, one slice every ``SLICE_MS``."""
     cluster = upgraded()
     ask(cluster.leader, "fill", encode_puts([(b"k%d" % number, b"") for number in range(KEYS)]))
     ask(cluster.leader, "grant", encode_grant(TTL_MS, 7))
@@ -34,14 +34,14 @@ def deleting() -> Cluster:
     return cluster
 
 
-def test_it_costs_no_election_and_no_lease() -> None:
+def test_long_sliced_delete_causes_no_election_or_lease_expiry() -> None:
     cluster = deleting()
     leader = cluster.leader
     term = cluster.leader.replica.node.current_term
-    began_ms = cluster.now_ms
+    started_ms = cluster.now_ms
     while "delete" not in leader.answers:
         cluster.advance(SLICE_MS, SLICE_MS)
-    assert cluster.now_ms - began_ms > 2 * TTL_MS
+    assert cluster.now_ms - started_ms > 2 * TTL_MS
     assert (leader.answer("delete").deleted, cluster.leader.replica.node.current_term) == (KEYS, term)
     ask(leader, "renew", encode_keep_alive(7))
     cluster.advance(TTL_MS + 100, SLICE_MS)
@@ -51,9 +51,10 @@ def test_it_costs_no_election_and_no_lease() -> None:
     assert leader.machine.leases.get(7) is None, "cluster time runs again"
 
 
-def test_a_snapshot_from_the_leader_ends_it() -> None:
+def test_leader_snapshot_replaces_partly_applied_entry() -> None:
     cluster = deleting()
-    leader, (slow, other) = cluster.leader, cluster.followers
+    leader = cluster.leader
+    slow, other = cluster.followers
     leader.stops_after_a_slice = other.stops_after_a_slice = False
     cluster.cut.add(slow.name)
     leader.put(b"k1")
@@ -68,7 +69,7 @@ def test_a_snapshot_from_the_leader_ends_it() -> None:
     assert len(slow.machine.store) == 2
 
 
-def test_a_renewal_behind_costly_commands_is_not_postponed() -> None:
+def test_lease_renewal_overtakes_queued_expensive_commands() -> None:
     cluster = upgraded()
     leader = cluster.leader
     ask(leader, "grant", encode_grant(TTL_MS, 7))

@@ -1,4 +1,4 @@
-"""Large values on slow links cause no election, and each goes over a link once."""
+"""Tests for replicating large values over slow links, without elections or needless resends."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ MIB = 1 << 20
 
 
 def write_on(cluster: SlowCluster, server: Server, value: bytes, *, for_ms: float) -> int:
-    """A client that puts ``value`` again and again, and gives each attempt 5 s. Returns the successes."""
+    """Put ``value`` repeatedly, with a 5 s timeout per attempt. Return the number of successes."""
     done = 0
     number = 0
     end_ms = cluster.now_ms + for_ms
@@ -36,39 +36,39 @@ def test_large_values_cause_no_election(mbit_per_s: float, size: int, asked: str
     server = leader if asked == "leader" else cluster.followers[0]
     done = write_on(cluster, server, b"x" * size, for_ms=30_000)
     assert cluster.leader is leader
-    assert {each.replica.node.current_term for each in cluster.living} == {term}
+    assert {member.replica.node.current_term for member in cluster.living} == {term}
     if (mbit_per_s, size) == (10, MIB):
         assert done >= 5
 
 
-def test_on_a_single_connection_they_do() -> None:
-    """What the second connection is for; so the tests above do test something."""
+def test_large_values_cause_election_without_separate_bulk_connection() -> None:
+    """Control for the test above: this is why the second connection exists."""
     cluster = SlowCluster(10, connections=1)
     term = cluster.elect().replica.node.current_term
     write_on(cluster, cluster.leader, b"x" * MIB, for_ms=5_000)
-    assert max(each.replica.node.current_term for each in cluster.living) > term
+    assert max(server.replica.node.current_term for server in cluster.living) > term
 
 
 @pytest.mark.parametrize("asked", ["leader", "follower"])
-def test_a_large_value_goes_over_each_link_once(asked: str) -> None:
+def test_large_value_crosses_each_link_once(asked: str) -> None:
     cluster = SlowCluster(5)
     leader = cluster.elect()
     server = leader if asked == "leader" else cluster.followers[0]
     cluster.sent_bytes.clear()
     server.put(b"large", b"x" * MIB, ticket="large", timeout_ms=30_000)
-    for number in range(100):  # small ones don't overtake it, which would look like a loss
+    for number in range(100):  # small writes must not overtake it, which would look like a loss
         leader.put(b"small", ticket=number)
         cluster.advance(150, step_ms=10)
     assert isinstance(server.answer("large"), PutResult)
     copies = {link: sent // MIB for link, sent in cluster.sent_bytes.items() if sent >= MIB}
-    expected = {(leader.name, each.name): 1 for each in cluster.followers}
+    expected = {(leader.name, follower.name): 1 for follower in cluster.followers}
     if server is not leader:
         expected[server.name, leader.name] = 1
     assert copies == expected
 
 
-def test_what_waits_behind_other_nodes_values_is_appended_once() -> None:
-    """Its node hands it on again, as it can't know how much else is under way."""
+def test_batch_resent_during_congestion_is_appended_once() -> None:
+    """The follower resends the batch, because it can't know how much other data is in flight."""
     cluster = SlowCluster(10)
     leader = cluster.elect()
     before = leader.replica.node.log.last_index
@@ -85,10 +85,8 @@ def test_what_waits_behind_other_nodes_values_is_appended_once() -> None:
     assert leader.replica.node.log.last_index == before + 10
 
 
-def test_what_no_longer_fits_beside_heartbeats_overtakes_nothing() -> None:
-    """Small writes, faster than the links carry them: some go in bulk. One that came before what it follows
-    would be refused, and sent again with all that followed it.
-    """
+def test_small_writes_overflowing_to_bulk_connection_cause_few_resends() -> None:
+    """An entry that arrived out of order would be rejected, and resent with all later entries."""
     cluster = SlowCluster(10)
     leader = cluster.elect()
     cluster.sent_bytes.clear()
@@ -101,8 +99,8 @@ def test_what_no_longer_fits_beside_heartbeats_overtakes_nothing() -> None:
         assert cluster.sent_bytes[leader.name, follower.name] < 1.25 * 300 * 1_000
 
 
-def test_a_follower_that_was_away_gets_it_once() -> None:
-    """Heartbeats ask meanwhile whether something was lost."""
+def test_reconnected_follower_receives_large_value_once() -> None:
+    """During the transfer, heartbeats probe for lost entries."""
     cluster = SlowCluster(10)
     leader = cluster.elect()
     away = cluster.followers[0]
@@ -118,7 +116,7 @@ def test_a_follower_that_was_away_gets_it_once() -> None:
     assert cluster.sent_bytes[leader.name, away.name] < 2 * MIB
 
 
-def test_small_writes_go_on_behind_large_ones() -> None:
+def test_small_writes_queued_behind_large_write_succeed() -> None:
     cluster = SlowCluster(10)
     leader = cluster.elect()
     leader.put(b"large", b"x" * MIB, ticket="large")
@@ -130,18 +128,18 @@ def test_small_writes_go_on_behind_large_ones() -> None:
         assert isinstance(server.answer(f"small {server.name}"), PutResult)
 
 
-def test_what_a_broken_connection_lost_is_sent_again_at_once() -> None:
+def test_lost_large_write_is_resent_when_bulk_connection_reconnects() -> None:
     """Both the leader's entries and a follower's proposal."""
     cluster = SlowCluster(10)
     leader = cluster.elect()
     follower = cluster.followers[0]
-    for asked in (leader, follower):
-        asked.put(b"large", b"x" * MIB, ticket="large")
+    for writer in (leader, follower):
+        writer.put(b"large", b"x" * MIB, ticket="large")
         cluster.advance(100, step_ms=10)
         cluster.lose_bulk()
-        for one in cluster.living:
+        for server in cluster.living:
             for other in cluster.living:
-                if one is not other:
-                    one.replica.on_bulk_connection_up(other.name)
+                if server is not other:
+                    server.replica.on_bulk_connection_up(other.name)
         cluster.advance(4_500, step_ms=10)
-        assert isinstance(asked.answer("large"), PutResult)
+        assert isinstance(writer.answer("large"), PutResult)

@@ -1,4 +1,4 @@
-"""What a replica does with snapshots: its own, and a leader's."""
+"""Tests for a replica's handling of local snapshots and of snapshots from the leader."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.replica.harness import Cluster, Server, feed
 
 
 def elected_with_one_behind() -> tuple[Cluster, Server, Server]:
-    """A leader with a snapshot and no log before it, and a follower that heard of nothing since the start."""
+    """Return a cluster, its leader with a compacted log, and a follower partitioned since the election."""
     cluster = Cluster()
     leader = cluster.elect()
     behind = cluster.followers[0]
@@ -26,7 +26,7 @@ def elected_with_one_behind() -> tuple[Cluster, Server, Server]:
     return cluster, leader, behind
 
 
-def test_a_snapshot_that_comes_without_its_bytes_is_not_installed() -> None:
+def test_install_snapshot_message_without_data_is_ignored() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     follower = next(server for server in cluster.living if server is not leader)
@@ -38,7 +38,7 @@ def test_a_snapshot_that_comes_without_its_bytes_is_not_installed() -> None:
     assert follower.replica.node.log.last_index == before
 
 
-def test_one_that_is_behind_gets_a_snapshot_and_then_entries() -> None:
+def test_lagging_follower_catches_up_from_snapshot_then_entries() -> None:
     cluster, leader, behind = elected_with_one_behind()
     cluster.cut.clear()
     cluster.advance(200)
@@ -51,25 +51,25 @@ def test_one_that_is_behind_gets_a_snapshot_and_then_entries() -> None:
     assert len(behind.machine.store) == 6
 
 
-def test_a_snapshot_that_is_not_needed_any_more_changes_nothing() -> None:
+def test_duplicate_snapshot_does_not_roll_back_follower() -> None:
     cluster, leader, behind = elected_with_one_behind()
     cluster.cut.clear()
     cluster.advance(200)
     behind.receive_snapshot(leader)
     leader.put(b"after")
     cluster.advance(200)
-    behind.receive_snapshot(leader)  # a second one on its way, of the same position
+    behind.receive_snapshot(leader)  # a duplicate, with the same index
     assert behind.replica.last_applied == leader.replica.last_applied
     assert list(behind.machine.export()) == list(leader.machine.export())
 
 
-def test_a_write_that_comes_back_within_a_snapshot_is_answered_as_unknown() -> None:
+def test_pending_write_covered_by_snapshot_fails_with_unknown_outcome() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     writer = cluster.followers[0]
     writer.put(b"mine")
     writer.turn()
-    cluster.cut.add(writer.name)  # what it sent is on its way; it hears nothing
+    cluster.cut.add(writer.name)  # its proposal is in flight, but it receives nothing
     cluster.settle()
     cluster.advance(200)
     assert leader.machine.store.get_mod_revision(b"mine") > 0
@@ -85,7 +85,7 @@ def test_a_write_that_comes_back_within_a_snapshot_is_answered_as_unknown() -> N
     assert writer.machine.store.get(b"mine").version == 1  # type: ignore[union-attr]
 
 
-def test_a_restart_begins_with_the_snapshot_and_applies_what_follows() -> None:
+def test_restart_loads_snapshot_then_applies_later_entries() -> None:
     cluster, leader, _ = elected_with_one_behind()
     leader.put(b"after")
     cluster.advance(200)
@@ -99,21 +99,21 @@ def test_a_restart_begins_with_the_snapshot_and_applies_what_follows() -> None:
     assert len(leader.machine.store) == 6
 
 
-def test_a_log_that_keeps_entries_for_slow_followers_is_not_applied_twice() -> None:
+def test_restart_does_not_reapply_retained_entries_covered_by_snapshot() -> None:
     cluster = Cluster(1)
     leader = cluster.elect()
     for _ in range(5):
         leader.put(b"key", ticket=object())
         cluster.settle()
     meta, chunks = leader.replica.capture_snapshot()
-    leader.snapshot = meta, tuple(chunks)  # and the log is whole
+    leader.snapshot = meta, tuple(chunks)  # without compacting the log
     cluster.kill(leader)
     leader.start()
     cluster.advance(2000)
     assert leader.machine.store.get(b"key").version == 5  # type: ignore[union-attr]
 
 
-def test_a_machine_that_the_log_does_not_join_is_refused() -> None:
+def test_last_applied_outside_log_range_raises_invariant_violation() -> None:
     with pytest.raises(InvariantViolation, match="outside the log's range"):
         ConsensusNode(
             NodeId("n1"),
@@ -125,7 +125,7 @@ def test_a_machine_that_the_log_does_not_join_is_refused() -> None:
         )
 
 
-def test_only_the_snapshot_that_came_is_installed() -> None:
+def test_installing_received_snapshot_twice_raises_invariant_violation() -> None:
     _, leader, behind = elected_with_one_behind()
     meta, chunks = leader.snapshot
     restoring = feed(behind.replica.create_snapshot_restorer(), chunks)
@@ -140,7 +140,7 @@ def test_only_the_snapshot_that_came_is_installed() -> None:
         behind.replica.apply(ready)
 
 
-def test_another_one_that_comes_in_the_same_turn_does_not_take_its_place() -> None:
+def test_older_or_duplicate_snapshot_in_same_turn_does_not_replace_first() -> None:
     _, leader, behind = elected_with_one_behind()
     meta, chunks = leader.snapshot
     term = leader.replica.node.current_term

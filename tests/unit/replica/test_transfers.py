@@ -1,4 +1,4 @@
-"""A requested transfer is answered when the target leads, or when it fails; requests wait meanwhile."""
+"""Tests for leadership transfer requests, and for reads and writes during a transfer."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.replica.harness import Cluster, Server
 
 
 def request(cluster: Cluster, server: Server, target: str | None, timeout_ms: float = 5000) -> None:
-    """Its ticket is "request"."""
+    """Request a leadership transfer with the ticket "request"."""
     server.replica.transfer_leadership(
         None if target is None else NodeId(target), "request", cluster.now_ms + timeout_ms
     )
@@ -25,14 +25,14 @@ def elected(size: int = 3) -> Cluster:
 
 
 def failure(server: Server, kind: type[Exception], outcome: Outcome) -> str:
-    """The detail of the one error that "request" was answered with."""
+    """Check the type and outcome of the error for the ticket "request", and return its message."""
     error = server.answer("request")
     assert isinstance(error, kind)
     assert getattr(error, "outcome") is outcome  # noqa: B009 (kind is any error with one)
     return str(error)
 
 
-def test_the_leader_is_asked() -> None:
+def test_transfer_requested_on_leader_makes_target_leader() -> None:
     cluster = elected()
     old = cluster.leader
     new = cluster.followers[1]
@@ -43,51 +43,50 @@ def test_the_leader_is_asked() -> None:
 
 
 @pytest.mark.parametrize("self_elected", [False, True])
-def test_a_follower_is_asked(self_elected: bool) -> None:
-    """It answers when it sees the other lead, or leads itself."""
+def test_transfer_requested_on_follower_makes_target_leader(self_elected: bool) -> None:
     cluster = elected()
-    asked, other = cluster.followers
-    request(cluster, asked, (asked if self_elected else other).name)
+    requester, other = cluster.followers
+    request(cluster, requester, (requester if self_elected else other).name)
     cluster.settle()
-    assert asked.answer("request") == (cluster.leader.name, 2)
-    assert cluster.leader is (asked if self_elected else other)
+    assert requester.answer("request") == (cluster.leader.name, 2)
+    assert cluster.leader is (requester if self_elected else other)
 
 
 @pytest.mark.parametrize("through_the_leader", [False, True])
-def test_anyone_will_do(through_the_leader: bool) -> None:
+def test_transfer_without_target_elects_another_member(through_the_leader: bool) -> None:
     cluster = elected()
     old = cluster.leader
-    asked = old if through_the_leader else cluster.followers[0]
-    request(cluster, asked, None)
+    requester = old if through_the_leader else cluster.followers[0]
+    request(cluster, requester, None)
     cluster.settle()
     assert cluster.leader is not old
-    assert asked.answer("request") == (cluster.leader.name, 2)
+    assert requester.answer("request") == (cluster.leader.name, 2)
 
 
-def test_who_leads_already_is_done_at_once() -> None:
+def test_transfer_to_current_leader_succeeds_without_messages() -> None:
     cluster = elected()
     leader = cluster.leader
-    for asked in (leader, cluster.followers[0]):
-        request(cluster, asked, leader.name)
-        asked.turn()
-        assert asked.answer("request") == (leader.name, 1)
+    for requester in (leader, cluster.followers[0]):
+        request(cluster, requester, leader.name)
+        requester.turn()
+        assert requester.answer("request") == (leader.name, 1)
     assert not cluster.queue
 
 
-def test_a_stranger_is_refused() -> None:
+def test_transfer_to_non_member_raises_bad_request() -> None:
     cluster = elected()
     with pytest.raises(BadRequest, match="'n9' is not a member of this cluster, which has n1, n2, n3"):
         request(cluster, cluster.leader, "n9")
 
 
-def test_alone_there_is_nobody() -> None:
+def test_transfer_in_single_node_cluster_fails_with_no_successor() -> None:
     cluster = elected(1)
     request(cluster, cluster.leader, None)
     cluster.settle()
     failure(cluster.leader, NoSuccessor, Outcome.NOT_APPLIED)
 
 
-def test_writes_wait_and_the_next_leader_decides_them_once() -> None:
+def test_writes_during_transfer_wait_and_are_applied_once_by_new_leader() -> None:
     cluster = elected()
     old = cluster.leader
     new = cluster.followers[0]
@@ -107,7 +106,7 @@ def test_writes_wait_and_the_next_leader_decides_them_once() -> None:
         assert server.machine.store.revision == 3
 
 
-def test_reads_wait_for_the_next_leader_too() -> None:
+def test_read_barriers_during_transfer_succeed() -> None:
     cluster = elected()
     old = cluster.leader
     new = cluster.followers[0]
@@ -119,7 +118,7 @@ def test_reads_wait_for_the_next_leader_too() -> None:
     assert [server.answer("read") for server in cluster.living] == [None] * 3
 
 
-def test_a_target_that_cannot_is_given_up_and_writes_go_on() -> None:
+def test_transfer_to_partitioned_target_times_out_and_writes_resume() -> None:
     cluster = elected()
     old = cluster.leader
     target = cluster.followers[0]
@@ -141,32 +140,33 @@ def test_a_target_that_cannot_is_given_up_and_writes_go_on() -> None:
 
 
 @pytest.mark.parametrize("through_the_leader", [False, True])
-def test_a_transfer_to_an_unreachable_member_is_rejected_at_once(through_the_leader: bool) -> None:
-    """And writes go on."""
+def test_transfer_to_unreachable_member_is_rejected_without_blocking_writes(through_the_leader: bool) -> None:
     cluster = elected()
-    old, (asked, target) = cluster.leader, cluster.followers
-    asked = old if through_the_leader else asked
+    old = cluster.leader
+    requester, target = cluster.followers
+    requester = old if through_the_leader else requester
     cluster.kill(target)
-    request(cluster, asked, target.name)
+    request(cluster, requester, target.name)
     old.put(b"k")
     cluster.settle()
     assert (
-        failure(asked, NoSuccessor, Outcome.NOT_APPLIED)
+        failure(requester, NoSuccessor, Outcome.NOT_APPLIED)
         == f"Leadership transfer failed: {target.name} is not reachable. Choose another member"
     )
     assert old.answer(b"k") == PutResult(1, 1)
 
 
-def test_another_transfer_ends_the_first() -> None:
+def test_second_transfer_aborts_first_and_succeeds() -> None:
     cluster = elected()
-    old, (one, other) = cluster.leader, cluster.followers
+    old = cluster.leader
+    one, other = cluster.followers
     cluster.cut.add(one.name)
     old.put(b"k")
     cluster.settle()
     request(cluster, old, one.name)
     cluster.settle()
     old.replica.transfer_leadership(other.name, "second", cluster.now_ms + 5000)
-    cluster.drop = {TimeoutNow}  # so that the old leader has time to say so
+    cluster.drop = {TimeoutNow}  # gives the old leader time to report the failure
     cluster.settle()
     cluster.advance(4)
     detail = failure(old, TimedOut, Outcome.UNKNOWN)
@@ -178,37 +178,36 @@ def test_another_transfer_ends_the_first() -> None:
     assert old.answer("second") == (other.name, 2)
 
 
-def test_a_follower_does_not_wait_longer_than_a_leader_may_try() -> None:
-    """The message may be lost; and it isn't sent twice, for a transfer holds up the writes."""
+def test_lost_transfer_request_times_out_before_its_deadline() -> None:
+    """The request is not resent, because a transfer blocks writes."""
     cluster = elected()
-    asked, other = cluster.followers
+    requester, other = cluster.followers
     cluster.drop = {TransferLeadership}
-    request(cluster, asked, other.name)
+    request(cluster, requester, other.name)
     cluster.advance(1198)
-    assert "request" not in asked.answers
+    assert "request" not in requester.answers
     cluster.drop = set()
     cluster.advance(4)
-    failure(asked, TimedOut, Outcome.UNKNOWN)
-    assert cluster.leader not in (asked, other)
+    failure(requester, TimedOut, Outcome.UNKNOWN)
+    assert cluster.leader not in (requester, other)
 
 
-def test_without_a_leader_it_waits_for_one() -> None:
+def test_transfer_requested_without_leader_completes_after_election() -> None:
     cluster = elected()
-    asked, other = cluster.followers
-    cluster.drop = {AppendEntries}  # so that the next leader can't decide anything, and is one all the same
+    requester, other = cluster.followers
+    cluster.drop = {AppendEntries}  # a leader can be elected, but can't commit
     cluster.kill(cluster.leader)
-    request(cluster, asked, asked.name, timeout_ms=3000)
+    request(cluster, requester, requester.name, timeout_ms=3000)
     cluster.settle()
-    assert "request" not in asked.answers
+    assert "request" not in requester.answers
     cluster.drop = set()
     cluster.advance(2000)
-    assert cluster.leader is asked
-    assert asked.answer("request") == (asked.name, asked.replica.node.current_term)
+    assert cluster.leader is requester
+    assert requester.answer("request") == (requester.name, requester.replica.node.current_term)
     assert other.alive
 
 
-def test_anyone_but_who_is_elected_first() -> None:
-    """Requested while there is no leader: it applies to the next one."""
+def test_untargeted_transfer_before_election_replaces_first_leader() -> None:
     cluster = Cluster()
     request(cluster, cluster["n1"], None)
     cluster.advance(1500)
@@ -216,29 +215,29 @@ def test_anyone_but_who_is_elected_first() -> None:
     assert cluster.leader.replica.node.current_term == 2
 
 
-def test_no_leader_in_time() -> None:
+def test_transfer_without_leader_fails_with_no_quorum_at_deadline() -> None:
     cluster = elected()
-    asked, other = cluster.followers
+    requester, other = cluster.followers
     cluster.kill(cluster.leader)
     cluster.kill(other)
-    request(cluster, asked, other.name, timeout_ms=100)
+    request(cluster, requester, other.name, timeout_ms=100)
     due_ms = cluster.now_ms + 100
     cluster.advance(98)
-    assert asked.replica.next_turn_at_ms <= due_ms, "it wakes in time to say so"
-    assert "request" not in asked.answers
+    assert requester.replica.next_turn_at_ms <= due_ms, "it wakes in time to say so"
+    assert "request" not in requester.answers
     cluster.advance(4)
-    failure(asked, NoQuorum, Outcome.NOT_APPLIED)
+    failure(requester, NoQuorum, Outcome.NOT_APPLIED)
 
 
-def test_a_node_that_stops_tells_who_waits() -> None:
+def test_shutdown_fails_pending_transfer_with_unknown_outcome() -> None:
     cluster = elected()
-    asked, other = cluster.followers
+    requester, other = cluster.followers
     cluster.drop = {TransferLeadership}
-    request(cluster, asked, other.name)
+    request(cluster, requester, other.name)
     cluster.settle()
-    assert asked.replica.pending_counts["transfers"] == 1
-    (answer,) = asked.replica.fail_pending_requests(ShuttingDown, "stopping")
+    assert requester.replica.pending_counts["transfers"] == 1
+    (answer,) = requester.replica.fail_pending_requests(ShuttingDown, "stopping")
     assert answer[0] == "request"
     assert isinstance(answer[1], ShuttingDown)
     assert answer[1].outcome is Outcome.UNKNOWN
-    assert asked.replica.pending_counts["transfers"] == 0
+    assert requester.replica.pending_counts["transfers"] == 0

@@ -1,6 +1,6 @@
-"""Waiting: for slow confirmations, for what is committed to be applied, for a leader with room.
+"""Tests for requests that wait for a read confirmation, for apply, or for capacity at the leader.
 
-What the simulator found, as small cases.
+These are minimal cases of bugs that the simulator found.
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ from raftkv.state_machine.commands.results import PutResult
 from tests.support.replica.harness import Cluster
 
 
-def test_an_answer_slower_than_resending_is_still_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else reads would never succeed where the leader takes longer than ``resend_ms``. And it confirms
-    when it was first asked for: what came since may not be in it.
+def test_read_index_reply_slower_than_resend_interval_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise reads would never succeed if the leader takes longer than ``resend_ms``.
+
+    The reply only proves freshness as of the first request, since it may not cover later writes.
     """
     cluster = Cluster()
     cluster.elect()
@@ -31,7 +32,7 @@ def test_an_answer_slower_than_resending_is_still_taken(monkeypatch: pytest.Monk
             send(envelope)
 
     monkeypatch.setattr(cluster, "send", send_slowly)
-    asked_ms = cluster.now_ms
+    requested_ms = cluster.now_ms
     follower.barrier("r")
     follower.turn()
     for _ in range(15):
@@ -40,11 +41,10 @@ def test_an_answer_slower_than_resending_is_still_taken(monkeypatch: pytest.Monk
             send(slow.pop(0)[1])
         cluster.settle()
     assert follower.answer("r") is None
-    assert follower.replica.proven_up_to_date_at_ms == asked_ms
+    assert follower.replica.proven_up_to_date_at_ms == requested_ms
 
 
-def test_a_node_is_as_fresh_as_what_it_has_applied() -> None:
-    """After a restart it hears at once what is committed, and has to apply all of it first."""
+def test_restarted_follower_is_stale_until_committed_entries_are_applied() -> None:
     cluster = Cluster()
     cluster.elect()
     for i in range(5):
@@ -54,8 +54,8 @@ def test_a_node_is_as_fresh_as_what_it_has_applied() -> None:
     cluster.node_limits = RaftLimits(max_apply_bytes=1)
     follower.start()
     assert follower.replica.up_to_date_at_ms == float("-inf")
-    began_ms = cluster.now_ms
-    while follower.replica.node.up_to_date_at_ms < began_ms:
+    started_ms = cluster.now_ms
+    while follower.replica.node.up_to_date_at_ms < started_ms:
         cluster.now_ms += 1
         for server in cluster.living:
             if server is not follower:
@@ -71,11 +71,11 @@ def test_a_node_is_as_fresh_as_what_it_has_applied() -> None:
         assert replica.up_to_date_at_ms == float("-inf"), (
             f"{replica.last_applied} of {replica.node.commit_index}"
         )
-    assert replica.up_to_date_at_ms == replica.node.up_to_date_at_ms >= began_ms
+    assert replica.up_to_date_at_ms == replica.node.up_to_date_at_ms >= started_ms
     assert follower.machine.store.revision == 5
 
 
-def test_who_leaves_a_batch_that_others_wait_for_is_told_that_its_outcome_is_open() -> None:
+def test_timed_out_write_in_appended_batch_reports_unknown_and_still_applies() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     cluster.drop = {AppendEntries}
@@ -91,7 +91,7 @@ def test_who_leaves_a_batch_that_others_wait_for_is_told_that_its_outcome_is_ope
     assert answer.outcome is Outcome.UNKNOWN
 
 
-def test_a_write_for_which_the_leader_had_no_room_in_time_is_not_applied() -> None:
+def test_write_timing_out_while_leader_is_full_is_not_applied() -> None:
     cluster = Cluster(node_limits=RaftLimits(max_pending_bytes=100))
     leader = cluster.elect()
     cluster.drop = {AppendEntries}
@@ -109,8 +109,8 @@ def test_a_write_for_which_the_leader_had_no_room_in_time_is_not_applied() -> No
     assert answer.outcome is Outcome.NOT_APPLIED
 
 
-def test_a_leader_that_had_no_room_takes_its_own_large_value_soon() -> None:
-    """It waited for as long as the value might have taken to another leader, 8 s for 1 MiB."""
+def test_large_write_on_full_leader_commits_soon_after_capacity_frees_up() -> None:
+    """Regression: it waited for the resend timeout of a forwarded batch, which is 8 s for 1 MiB."""
     cluster = Cluster(node_limits=RaftLimits(max_pending_bytes=100))
     leader = cluster.elect()
     cluster.drop = {AppendEntries}
@@ -123,8 +123,8 @@ def test_a_leader_that_had_no_room_takes_its_own_large_value_soon() -> None:
     assert isinstance(leader.answer(b"large"), PutResult)
 
 
-def test_where_the_leader_has_room_for_one_batch_everyone_has_its_turn() -> None:
-    """Handed on again at the same moments, always the same one would be late."""
+def test_no_follower_starves_when_leader_accepts_one_batch_at_a_time() -> None:
+    """If the followers resent in lockstep, the same follower would always be too late."""
     cluster = Cluster(7, node_limits=RaftLimits(max_pending_bytes=1))
     cluster.elect()
     writers = cluster.followers

@@ -1,4 +1,4 @@
-"""A replica's work per entry and per turn is bounded, in the steps of ``state_machine/commands/cost.py``."""
+"""Tests for the work budget per entry and per turn, in the steps of ``state_machine/commands/cost.py``."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ from tests.support.state_machine.encoded import encode_puts
 
 
 def note_turns(server: Server) -> list[int]:
-    """How many entries each turn applies, from now on."""
+    """Return a list that records how many entries each later turn applies."""
     replica = server.replica
     apply = server.replica.apply
-    taken = []
+    applied_counts = []
 
-    def noting(ready: Ready) -> list[Completion]:
+    def recording_apply(ready: Ready) -> list[Completion]:
         before = replica.last_applied
         answers = apply(ready)
-        taken.append(replica.last_applied - before)
+        applied_counts.append(replica.last_applied - before)
         return answers
 
-    pytest.MonkeyPatch().setattr(replica, "apply", noting)
-    return taken
+    pytest.MonkeyPatch().setattr(replica, "apply", recording_apply)
+    return applied_counts
 
 
-def test_costly_commands_that_came_together_are_each_done_once_in_entries_of_their_own() -> None:
+def test_expensive_commands_are_split_across_entries_and_applied_once_in_order() -> None:
     cluster = upgraded()
     for server in (cluster.followers[0], cluster.leader):
         before = server.machine.store.revision
@@ -50,7 +50,7 @@ def test_costly_commands_that_came_together_are_each_done_once_in_entries_of_the
     assert len({server.machine.checksum for server in cluster.living}) == 1
 
 
-def test_large_costly_commands_are_not_written_to_the_log_again_and_again() -> None:
+def test_large_expensive_commands_are_written_to_log_only_once() -> None:
     cluster = upgraded()
     command = encode_puts((b"key%d" % number, bytes(64)) for number in range(100))
     for server in (cluster.followers[0], cluster.leader):
@@ -65,7 +65,7 @@ def test_large_costly_commands_are_not_written_to_the_log_again_and_again() -> N
         assert sum(len(entry.data) for entry in log.slice(first, 1 << 30)) < 101 * len(command)
 
 
-def test_a_small_command_does_not_wait_for_all_large_costly_ones() -> None:
+def test_small_write_waits_only_for_inflight_expensive_commands() -> None:
     cluster = upgraded()
     follower = cluster.followers[0]
     command = encode_puts((b"%d" % key, bytes(64)) for key in range(500))
@@ -84,7 +84,7 @@ def test_a_small_command_does_not_wait_for_all_large_costly_ones() -> None:
     assert revisions == sorted(revisions), "the others keep their order"
 
 
-def test_plain_puts_fill_their_batches_after_costly_commands() -> None:
+def test_plain_puts_still_share_one_entry_after_expensive_command() -> None:
     cluster = upgraded()
     leader = cluster.leader
     ask(leader, "costly", costly())
@@ -99,7 +99,7 @@ def test_plain_puts_fill_their_batches_after_costly_commands() -> None:
     assert entries == [1, 1]
 
 
-def test_a_postponed_command_is_answered_at_its_deadline_when_no_leader_takes_it(
+def test_postponed_command_fails_with_unknown_outcome_when_leader_is_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = upgraded()
@@ -117,12 +117,12 @@ def test_a_postponed_command_is_answered_at_its_deadline_when_no_leader_takes_it
     assert isinstance(follower.answer(0), BatchResult)
     late = follower.answer(1)
     assert isinstance(late, NoQuorum)
-    assert late.outcome is Outcome.UNKNOWN  # it was handed to the leader again
+    assert late.outcome is Outcome.UNKNOWN  # it was resent to the leader
     assert follower.machine.store.revision == INCREMENTS
 
 
-def test_a_turn_applies_a_bounded_amount_of_work() -> None:
-    """After a restart, thousands of entries are known to be committed at once."""
+def test_log_replay_is_spread_over_turns_by_work_budget() -> None:
+    """After a restart, a node learns of thousands of committed entries at the same time."""
     cluster = upgraded(1)
     (server,) = cluster.living
     for _ in range(4):
@@ -133,11 +133,11 @@ def test_a_turn_applies_a_bounded_amount_of_work() -> None:
     server.turn()
     revision = server.machine.store.revision
     server.start()
-    taken = note_turns(server)
+    applied_counts = note_turns(server)
     cluster.advance(1_500)
     assert server.machine.store.revision == revision
-    costly_turns = 4
+    expensive_turns = 4
     turns_of_puts = (
         PLAIN_OPERATION_COST * 10_000 // (ReplicaLimits().max_turn_work + PLAIN_OPERATION_COST * 1_000)
     )
-    assert sum(each > 0 for each in taken) >= costly_turns + turns_of_puts, taken
+    assert sum(count > 0 for count in applied_counts) >= expensive_turns + turns_of_puts, applied_counts

@@ -1,4 +1,4 @@
-"""Every golden script here, played and compared. ``pytest --rewrite`` renews them; read the diff then."""
+"""Tests that run the golden scripts. ``pytest --rewrite`` updates them; review the diff afterwards."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ SCRIPTS = sorted(HERE.glob("*/*.txt"))
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=[f"{path.parent.name}/{path.stem}" for path in SCRIPTS])
-def test_script(path: Path, rewrite: bool) -> None:
+def test_script_output_matches_golden_file(path: Path, rewrite: bool) -> None:
     script = path.read_text(encoding="utf-8")
-    played = rendered(script)
+    output = rendered(script)
     if rewrite:
-        path.write_text(played, encoding="utf-8")
+        path.write_text(output, encoding="utf-8")
     else:
-        assert played == script, f"{path.name} plays differently; pytest --rewrite shows how in git diff"
+        assert output == script, f"{path.name} plays differently; pytest --rewrite shows how in git diff"
 
 
-def test_the_runner_sees_a_difference() -> None:
+def test_script_runner_detects_wrong_expected_output() -> None:
     script = "A lone node.\n\n> cluster 1\n> campaign n1\nn1@2 leader\n"
     assert rendered(script) != script

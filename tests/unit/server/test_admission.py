@@ -1,4 +1,4 @@
-"""An initial member that comes late: the answers of the members, and the message for the operator."""
+"""Tests for admitting a late initial member, and for the advice that a rejection gives the operator."""
 
 from __future__ import annotations
 
@@ -47,9 +47,9 @@ def asked(
     )
 
 
-def test_a_listed_directory_is_let_in_until_it_has_started() -> None:
-    answer = asked(INITIAL_MEMBER)
-    assert answer == InitialClusterState(
+def test_initial_member_is_admitted_only_if_it_never_started_before() -> None:
+    response = asked(INITIAL_MEMBER)
+    assert response == InitialClusterState(
         "c", {NodeId("n1"): "a:1", NodeId("n2"): "b:2"}, ((EntryKind.NOOP, b""),)
     )
     started = Membership(
@@ -77,7 +77,7 @@ def test_a_listed_directory_is_let_in_until_it_has_started() -> None:
         ),
     ],
 )
-def test_who_is_not_let_in_is_told_the_commands(
+def test_rejection_advice_lists_commands_to_replace_or_add_member(
     initial_member: InitialMemberMessage, commands: list[str]
 ) -> None:
     rejected = asked(initial_member)
@@ -86,7 +86,7 @@ def test_who_is_not_let_in_is_told_the_commands(
     assert all(command in text for command in commands)
 
 
-def test_a_member_that_was_added_again_is_told_to_join() -> None:
+def test_rejection_advises_re_added_member_to_join() -> None:
     added = Membership(
         MEMBERS.voters, addresses=MEMBERS.addresses, incarnations=((NodeId("n1"), Incarnation("d1", 4, "x")),)
     )
@@ -97,7 +97,7 @@ def test_a_member_that_was_added_again_is_told_to_join() -> None:
     assert "member replace" not in text
 
 
-def test_only_committed_memberships_reject() -> None:
+def test_removed_initial_member_is_rejected_only_once_removal_commits() -> None:
     """A removal that isn't committed yet may be undone, and the initial member would have stopped."""
     removed = Membership(
         (NodeId("n1"),), addresses=MEMBERS.addresses[:1], incarnations=MEMBERS.incarnations[:1]
@@ -106,7 +106,7 @@ def test_only_committed_memberships_reject() -> None:
     assert isinstance(asked(INITIAL_MEMBER, removed), BootstrapRejected)
 
 
-def test_a_restored_initial_member_is_told_to_stop_the_old_cluster() -> None:
+def test_rejection_advises_restored_member_to_stop_old_cluster() -> None:
     restored = InitialMemberMessage(NodeId("n2"), "d9", "b:2", (NodeId("n1"), NodeId("n2")), "sha", 2)
     rejected = asked(restored)
     assert isinstance(rejected, BootstrapRejected)
@@ -116,15 +116,15 @@ def test_a_restored_initial_member_is_told_to_stop_the_old_cluster() -> None:
     assert "member replace" not in text
 
 
-def test_answers_are_read_as_they_were_written() -> None:
-    beginning = build_initial_cluster_state([INITIAL_MEMBER], "0" * 16, ())
+def test_bootstrap_messages_round_trip_and_malformed_input_is_rejected() -> None:
+    initial_state = build_initial_cluster_state([INITIAL_MEMBER], "0" * 16, ())
     rejected = asked(InitialMemberMessage(NodeId("n7"), "d", "g:7", (NodeId("n7"),), "", 2))
     assert rejected is not None
-    for answer in (INITIAL_MEMBER, beginning, rejected):
-        assert decode_bootstrap_message(encode_bootstrap_message(answer)) == answer
-    assert may_accept_initial_state(beginning, INITIAL_MEMBER)
+    for message in (INITIAL_MEMBER, initial_state, rejected):
+        assert decode_bootstrap_message(encode_bootstrap_message(message)) == message
+    assert may_accept_initial_state(initial_state, INITIAL_MEMBER)
     assert not may_accept_initial_state(
-        beginning, InitialMemberMessage(NodeId("n2"), "other", "b:2", (NodeId("n2"),), "", 2)
+        initial_state, InitialMemberMessage(NodeId("n2"), "other", "b:2", (NodeId("n2"),), "", 2)
     )
     for bad in (
         b"",
@@ -138,7 +138,7 @@ def test_answers_are_read_as_they_were_written() -> None:
             decode_bootstrap_message(bad)
 
 
-def test_nothing_is_missing_when_all_are_alike() -> None:
+def test_initial_member_blocks_bootstrap_until_it_sends_matching_response() -> None:
     n1 = InitialMemberMessage(NodeId("n1"), "d1", "a:1", INITIAL_MEMBER.initial_members, "", 2)
     assert find_blocking_members(n1, {INITIAL_MEMBER.node: INITIAL_MEMBER}) == {}
     assert find_blocking_members(n1, {}) == {"n2": "not asked yet"}

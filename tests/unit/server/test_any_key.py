@@ -1,4 +1,7 @@
-"""Every key works, and none reaches a reserved row (decision 10). On real nodes that require credentials."""
+"""Tests that clients can use any binary key, but can't reach a reserved row (decision 10).
+
+They run on real nodes that require credentials.
+"""
 
 from __future__ import annotations
 
@@ -41,25 +44,29 @@ from raftkv.state_machine.store.store import prefix_end
 from tests.support.server.embedded import add_group, with_token
 from tests.support.waiting import DEADLINE_S, until
 
-KEYS = sorted(bytes(each) for size in (1, 2, 3) for each in product(b"\0\1\xff", repeat=size))
+KEYS = sorted(bytes(byte_values) for size in (1, 2, 3) for byte_values in product(b"\0\1\xff", repeat=size))
 MOVED = {shard_of_key(key) for key in (b"\0", b"\0\xff\1", b"t")}
 TTL_S = 3600
 
 
-def test_the_translation_preserves_order_prefixes_and_shards() -> None:
+def test_stored_key_encoding_preserves_order_prefixes_and_shards() -> None:
     stored = list(map(to_stored_key, KEYS))
     assert stored == sorted(stored)
     assert stored[0] == to_stored_key(b"") == FIRST_CLIENT_KEY
     assert list(map(to_client_key, stored)) == KEYS
-    for key, its in zip(KEYS, stored, strict=True):
-        assert prefix_end(its) == ((end := prefix_end(key)) and to_stored_key(end))
-        assert shard_of_stored_key(its) == shard_of_range(its, its + b"\0") == shard_of_key(key)
+    for key, stored_key in zip(KEYS, stored, strict=True):
+        assert prefix_end(stored_key) == ((end := prefix_end(key)) and to_stored_key(end))
+        assert (
+            shard_of_stored_key(stored_key)
+            == shard_of_range(stored_key, stored_key + b"\0")
+            == shard_of_key(key)
+        )
     with pytest.raises(ValueError, match="reserved"):
         to_client_key(b"\0auth/user/ada")
 
 
-def keys_of(found: Iterable[Any]) -> list[bytes]:
-    return [encode_key(each.key) for each in found]
+def keys_of(items: Iterable[Any]) -> list[bytes]:
+    return [encode_key(item.key) for item in items]
 
 
 async def reserved_rows(nodes: list[Node]) -> list[Any]:
@@ -78,7 +85,7 @@ async def has_moved(client: AsyncClient, shard: int) -> bool:
 
 @pytest.fixture(params=["single", "sharded"])
 async def nodes(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[list[Node]]:
-    """One for each group. In a sharded store, some of ``KEYS`` have moved."""
+    """One node per group. In a sharded store, some of ``KEYS`` have moved."""
     async with AsyncExitStack() as stack:
         nodes = [await stack.enter_async_context(Node(with_token(tmp_path / "a")[0]))]
         client = await stack.enter_async_context(nodes[0].client(timeout=DEADLINE_S))
@@ -98,7 +105,9 @@ async def client(nodes: list[Node]) -> AsyncIterator[AsyncClient]:
         yield client
 
 
-async def test_every_key_works(nodes: list[Node], client: AsyncClient) -> None:
+async def test_nul_prefixed_keys_support_listing_writes_permissions_and_history(
+    nodes: list[Node], client: AsyncClient
+) -> None:
     await check_lists(client)
     await check_operations(client)
     await check_permissions(nodes[0], client)
@@ -117,9 +126,9 @@ async def check_lists(client: AsyncClient) -> None:
         expected = {key for key in KEYS if key.startswith(prefix)}
         if delimiter:
             expected = {prefix + b"".join(key[len(prefix) :].partition(delimiter)[:2]) for key in expected}
-        found = []
+        listed = []
         cursor = None
-        while cursor or not found:
+        while cursor or not listed:
             page = await client.page(
                 prefix=prefix,
                 delimiter=delimiter,
@@ -129,9 +138,9 @@ async def check_lists(client: AsyncClient) -> None:
                 cursor=cursor,
                 at=at,
             )
-            found += sorted([*keys_of(page.items), *map(encode_key, page.prefixes)], reverse=reverse)
+            listed += sorted([*keys_of(page.items), *map(encode_key, page.prefixes)], reverse=reverse)
             cursor = page.cursor
-        assert found == sorted(expected, reverse=reverse)
+        assert listed == sorted(expected, reverse=reverse)
     assert keys_of((await client.page(start=KEYS[1], end=KEYS[11])).items) == KEYS[1:11]
     assert not (await client.page(end=b"\0")).items
 
@@ -154,12 +163,12 @@ async def check_operations(client: AsyncClient) -> None:
         assert [one.key, many.items[0].key, claimed.key] == [key] * 3
         await client.revoke(lease)
         assert sorted([(await anext(events)).key for _ in range(5)]) == [key] * 3 + [key + "/claim"] * 2
-    assert [each.key for each in await client.history.deleted(prefix)] == [key, key + "/claim"]
+    assert [deleted.key for deleted in await client.history.deleted(prefix)] == [key, key + "/claim"]
 
 
 async def check_permissions(node: Node, client: AsyncClient) -> None:
     selections = [{"key": "\0"}, {"prefix": "\0\0"}, {"start": "\0a", "end": "\0c"}]
-    granted = [Permission(("read",), **each) for each in selections]
+    granted = [Permission(("read",), **selection) for selection in selections]
     granted += [Permission(("watch",), prefix=prefix) for prefix in ("", "\0")]
     await client.roles.set("some", granted)
     assert list((await client.roles.get("some")).permissions) == granted
@@ -184,7 +193,9 @@ async def check_history(client: AsyncClient) -> None:
     await client.put(KEYS[1], "later")
     done = await client.history.rollback(b"\0", to=before, unchanged_since=preview.until)
     assert (done.restored, done.skipped) == (2, {"\0\0": "changed"})
-    assert [each.item and each.item.key for each in (await client.history.versions("\0")).versions] == [
+    assert [
+        version.item and version.item.key for version in (await client.history.versions("\0")).versions
+    ] == [
         "\0",
         None,
         "\0",
@@ -193,7 +204,9 @@ async def check_history(client: AsyncClient) -> None:
     assert (await client.history.versions("\0")).removed == "purged"
 
 
-async def test_no_key_reaches_a_reserved_row(nodes: list[Node], client: AsyncClient) -> None:
+async def test_client_keys_cannot_read_or_modify_reserved_rows(
+    nodes: list[Node], client: AsyncClient
+) -> None:
     before = (await client.history.diff("", since="0s")).until
     await client.users.set("ada")
     await client.add_instance("web", "a:1", id="i", ttl=TTL_S)
@@ -203,7 +216,7 @@ async def test_no_key_reaches_a_reserved_row(nodes: list[Node], client: AsyncCli
         kinds = {b"auth", b"lock", b"election", b"service", *[b"shards"] * (len(nodes) - 1)}
         assert {key[1:].partition(b"/")[0] for key in names} == kinds
         assert not (await client.history.diff("", since=before)).changes
-        assert not any([(await client.lease(each.lease)).keys for each in await client.leases()])
+        assert not any([(await client.lease(lease.lease)).keys for lease in await client.leases()])
         assert keys_of((await client.page(cursor=PageCursor(b"\0").encode())).items) == KEYS
         assert not (await client.page(cursor=PageCursor(b"\0z", reverse=True).encode(), reverse=True)).items
         for key in names:
@@ -228,7 +241,7 @@ async def test_no_key_reaches_a_reserved_row(nodes: list[Node], client: AsyncCli
 
 
 @pytest.mark.parametrize("nodes", ["single"], indirect=True)
-async def test_watches_and_exports_show_only_clients_keys(
+async def test_watches_and_exports_omit_reserved_rows(
     nodes: list[Node], client: AsyncClient, tmp_path: Path
 ) -> None:
     async with client.watch(prefix="\0") as watch, aclosing(aiter(watch)) as events:
@@ -243,14 +256,12 @@ async def test_watches_and_exports_show_only_clients_keys(
     assert exported == KEYS
 
 
-async def test_requests_with_stored_keys_reject_reserved_ones(tmp_path: Path) -> None:
+async def test_internal_history_and_import_requests_reject_reserved_keys(tmp_path: Path) -> None:
     key = b"\0auth/user/ada"
     async with Node(with_token(tmp_path)[0]) as node, node.client(timeout=DEADLINE_S) as client:
-        for question in (KeyChangesQuery(key, None, 2), KeyStatesPageQuery(key, None, (), 2)):
+        for query in (KeyChangesQuery(key, None, 2), KeyStatesPageQuery(key, None, (), 2)):
             with pytest.raises(BadRequest, match="reserved"):
-                await client._executor.call(
-                    Request("POST", "/v1/history/part", body=msgpack.encode(question))
-                )
+                await client._executor.call(Request("POST", "/v1/history/part", body=msgpack.encode(query)))
         await client.imports.send(encode(EtcdImport(1, 1, BeginImport())))
         with pytest.raises(RaftkvError, match="reserved"):
             await client.imports.send(encode(EtcdImport(1, 2, ImportChanges([(2, key, None)]))))

@@ -1,4 +1,4 @@
-"""A node checks its archive after an unknown error."""
+"""Tests for the archive check that follows an unexpected error."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from tests.support.server.embedded import configs, running
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
-async def test_only_a_damaged_file_is_erased(tmp_path: Path, is_damaged: bool) -> None:
+async def test_check_after_unexpected_error_counts_corruption_only_if_archive_is_corrupt(
+    tmp_path: Path, is_damaged: bool
+) -> None:
     async with running(configs(tmp_path, 1)[0]) as node, node.client(learn=False) as client:
         archive = node._started_runtime._history_monitor.archive
         assert archive is not None

@@ -1,4 +1,4 @@
-"""Background tasks of a node: a failure is logged, counted and followed by a restart."""
+"""Tests for the supervision of a node's background tasks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.waiting import DEADLINE_S
 
 
 class Work:
-    """Raises ``errors`` one after the other, each ``after_ms`` after it was called. Then it returns."""
+    """A task that raises the next of ``errors`` after ``after_ms`` on each run, and finally returns."""
 
     def __init__(self, *errors: BaseException, after_ms: float = 0) -> None:
         self.called_s: list[float] = []
@@ -45,7 +45,7 @@ class Work:
 
 
 @pytest.mark.parametrize("error", [TypeError("a bug"), asyncio.CancelledError()])
-async def test_a_task_that_fails_is_logged_counted_and_restarted(error: BaseException) -> None:
+async def test_failed_task_is_logged_counted_and_restarted(error: BaseException) -> None:
     with capture_logs() as lines:
         work = Work(error)
         assert work.failures == {"work": 0}
@@ -56,16 +56,16 @@ async def test_a_task_that_fails_is_logged_counted_and_restarted(error: BaseExce
     ]
 
 
-async def test_the_backoff_grows_only_while_a_task_fails_at_once() -> None:
-    at_once = Work(*[KeyError()] * 8)
-    seldom = Work(*[KeyError()] * 3, after_ms=10_000)
+async def test_restart_backoff_grows_only_while_task_fails_immediately() -> None:
+    fails_immediately = Work(*[KeyError()] * 8)
+    fails_slowly = Work(*[KeyError()] * 3, after_ms=10_000)
     await advance(60_000)
-    assert at_once.intervals_s == [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5, 5]
-    assert seldom.intervals_s == [10.1] * 3
+    assert fails_immediately.intervals_s == [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5, 5]
+    assert fails_slowly.intervals_s == [10.1] * 3
 
 
 @pytest.mark.parametrize("stop_ms", [500, 1_050], ids=["running", "before its restart"])
-async def test_a_stopped_task_is_not_restarted(stop_ms: int) -> None:
+async def test_stopped_task_is_not_restarted(stop_ms: int) -> None:
     work = Work(KeyError(), after_ms=1_000)
     await advance(stop_ms)
     work.tasks.stop()
@@ -73,7 +73,7 @@ async def test_a_stopped_task_is_not_restarted(stop_ms: int) -> None:
     assert (len(work.called_s), work.failures) == (1, {"work": stop_ms // 1_000})
 
 
-async def test_a_node_restarts_its_tasks_and_has_a_metric(
+async def test_node_restarts_failed_task_and_counts_failure_in_metrics(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     errors = [TypeError("a bug")]
@@ -94,7 +94,7 @@ async def test_a_node_restarts_its_tasks_and_has_a_metric(
     assert 'raftkv_task_failures_total{task="mover"} 0.0' in lines
 
 
-async def test_a_broken_invariant_in_a_task_stops_the_node(
+async def test_invariant_violation_in_task_stops_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def run(*_: object) -> None:

@@ -1,4 +1,4 @@
-"""A node's backup: its contents, how many can run at a time, and their share of the event loop."""
+"""Tests for backup streams (contents, concurrency limit, throttling) and log excerpts."""
 
 from __future__ import annotations
 
@@ -29,78 +29,77 @@ def backup(node: Lone) -> BackupStream:
     return create_backup_stream(OWNER, node.replica, node.machine)
 
 
-def read_back(pieces: BackupStream) -> tuple[BackupSummary, KvMachine]:
+def read_back(stream: BackupStream) -> tuple[BackupSummary, KvMachine]:
     restore = KvMachine().create_restorer()
-    summary = check_backup(Path("backup"), io.BytesIO(b"".join(pieces)), restore.feed)
+    summary = check_backup(Path("backup"), io.BytesIO(b"".join(stream)), restore.feed)
     return summary, restore.finish()
 
 
-async def test_it_says_which_entry_it_covers_last(tmp_path: Path) -> None:
-    """With what the log holds after that entry it becomes the machine that the node has now."""
+async def test_backup_plus_later_log_entries_reproduces_current_state(tmp_path: Path) -> None:
     async with lone(tmp_path) as node:
         await node.fill(1, 20)
-        taken = backup(node)
+        stream = backup(node)
         applied = node.replica.last_applied
         await node.fill(11, 40)
-        summary, machine = read_back(taken)
+        summary, machine = read_back(stream)
         log = node.replica.node.log
         assert summary.source == OWNER
         assert summary.meta == log.snapshot_meta_at(applied)
-        assert machine.store.revision == taken.revision == taken.keys == 20
+        assert machine.store.revision == stream.revision == stream.keys == 20
         for entry in log.slice(Index(summary.meta.index + 1), 1 << 30):
             if entry.kind is EntryKind.BATCH:
                 machine.apply(entry.time_ms, entry.data)
         assert list(machine.export()) == node.chunks()
 
 
-async def test_there_are_not_too_many(tmp_path: Path) -> None:
+async def test_backup_beyond_concurrency_limit_is_rejected_until_others_close(tmp_path: Path) -> None:
     async with lone(tmp_path) as node:
         await node.fill(1, 3)
         held = [backup(node) for _ in range(MAX_OPEN_SNAPSHOTS)]
         with pytest.raises(TooManyRequests):
             backup(node)
-        for one in held:
-            one.close()
+        for stream in held:
+            stream.close()
         assert next(backup(node))
 
 
-def test_a_node_that_has_applied_nothing_has_none() -> None:
+def test_backup_before_any_entry_is_applied_raises_no_quorum() -> None:
     replica: Any = SimpleNamespace(last_applied=Index(0))
     with pytest.raises(NoQuorum):
         create_backup_stream(OWNER, replica, KvMachine())
 
 
-async def test_it_has_its_share_of_the_loop_and_no_more(
+async def test_backup_is_throttled_to_its_event_loop_share(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A piece that took a second has to rest for four."""
-    rests: list[float] = []
+    """A chunk that took one second is followed by a sleep of four."""
+    sleeps: list[float] = []
 
     async def sleep(seconds: float) -> None:
-        rests.append(seconds)
+        sleeps.append(seconds)
 
     async with lone(tmp_path) as node:
         await node.fill(1, 3)
-        pieces = backup(node)
+        stream = backup(node)
         ticks = count()
         with monkeypatch.context() as patch:
             patch.setattr(
-                pieces,
+                stream,
                 "_throttle",
                 EventLoopThrottle(backup_module._LOOP_SHARE, clock=lambda: float(next(ticks))),
             )
             patch.setattr("raftkv.server.snapshots.throttle.asyncio", SimpleNamespace(sleep=sleep))
             for _ in range(3):
-                next(pieces)
-                await pieces.throttle()
-        assert rests == [pytest.approx(1 / backup_module._LOOP_SHARE - 1)] * 3
-        pieces.close()
+                next(stream)
+                await stream.throttle()
+        assert sleeps == [pytest.approx(1 / backup_module._LOOP_SHARE - 1)] * 3
+        stream.close()
 
 
 # -- the log, for continuous backups -----------------------------------------------------------------------
 
 
-async def test_the_log_comes_in_parts_until_it_is_compacted(
+async def test_log_excerpts_are_paginated_and_compacted_only_up_to_backup_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backup_module, "EXCERPT_ENTRIES", 3)
@@ -114,7 +113,10 @@ async def test_the_log_comes_in_parts_until_it_is_compacted(
             read_log_excerpt(node.replica, node.machine, Index(last - n), 900) for n in (5, 2, 0)
         )
         assert part.entries + rest.entries == log.slice(Index(last - 4), 1 << 30)
-        assert [(each.has_more, each.until_ms) for each in (part, rest)] == [(True, 499), (False, 900)]
+        assert [(excerpt.has_more, excerpt.until_ms) for excerpt in (part, rest)] == [
+            (True, 499),
+            (False, 900),
+        ]
         assert (none.entries, none.previous_position, rest.previous_position) == (
             (),
             rest.last_position,
@@ -130,8 +132,9 @@ async def test_the_log_comes_in_parts_until_it_is_compacted(
             read_log_excerpt(node.replica, node.machine, part.previous_position.index, 900)
 
 
-def test_no_log_is_kept_for_a_backup_that_stands_still() -> None:
-    now_s, follower = 0.0, cast(Any, None)
+def test_log_is_not_retained_for_stalled_backup() -> None:
+    now_s = 0.0
+    follower = cast(Any, None)
     retention = LogRetention(lambda: now_s)
     retention.record_backup_progress(Index(5))
     assert retention.refresh_retention_indexes(follower, Index(0)) == {BACKUP_PEER_ID: 5}

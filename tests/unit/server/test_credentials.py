@@ -1,4 +1,4 @@
-"""Nodes that require credentials: from the first request, at all nodes, and while permissions change."""
+"""Tests for nodes that require credentials, during bootstrap and afterwards."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def token_file(tmp_path: Path) -> Path:
     return file
 
 
-async def test_a_cluster_with_credentials(tmp_path: Path, token_file: Path) -> None:
-    """The last node is started without the option."""
+async def test_every_node_enforces_authentication_and_permissions(tmp_path: Path, token_file: Path) -> None:
+    """The last node is started without ``root_token_file``."""
     *members, last = configs(tmp_path, 3)
     members = [replace(config, root_token_file=token_file) for config in members]
     async with AsyncExitStack() as stack:
@@ -38,20 +38,20 @@ async def test_a_cluster_with_credentials(tmp_path: Path, token_file: Path) -> N
         await put(admin, "/v1/roles/app", role("app/"))
         await put(admin, "/v1/users/app", {"roles": ["app"]})
         token = await create_token(admin, "app")
-        for node in nodes:  # it is valid everywhere at once
+        for node in nodes:  # the token is immediately valid on every node
             client = await stack.enter_async_context(AsyncClient(node.url, token=token, learn=False))
             await client.put("app/k", "v")
             with pytest.raises(PermissionDenied, match="user app lacks the permission write:k"):
                 await client.put("k", "v")
-            stranger = await stack.enter_async_context(AsyncClient(node.url, learn=False))
+            anonymous = await stack.enter_async_context(AsyncClient(node.url, learn=False))
             with pytest.raises(Unauthenticated):
-                await stranger.get("app/k")
+                await anonymous.get("app/k")
         await changed_under_load(admin, client)
         await joins(members[0].client_url, token_file, tmp_path)
 
 
 async def changed_under_load(admin: AsyncClient, client: AsyncClient) -> None:
-    """No request fails that is permitted before and after each change."""
+    """Check that role changes fail no request that is permitted both before and after them."""
     is_over = False
 
     async def load() -> int:
@@ -73,48 +73,50 @@ async def changed_under_load(admin: AsyncClient, client: AsyncClient) -> None:
 
 
 async def joins(url: str, token_file: Path, directory: Path) -> None:
-    """A node that is to join asks for the members: with the root token only."""
+    """Check that a joining node needs the root token to fetch the members."""
     (config,) = configs(directory / "new", 1)
-    async with open_http_discovery(config) as others:
+    async with open_http_discovery(config) as discovery:
         with pytest.raises(ValueError, match="requires credentials"):
-            await others.fetch_cluster_info(url)
-    async with open_http_discovery(replace(config, root_token_file=token_file)) as others:
-        assert b'"members"' in await others.fetch_cluster_info(url)
+            await discovery.fetch_cluster_info(url)
+    async with open_http_discovery(replace(config, root_token_file=token_file)) as discovery:
+        assert b'"members"' in await discovery.fetch_cluster_info(url)
 
 
-async def test_a_cluster_that_is_not_created_yet(tmp_path: Path, token_file: Path) -> None:
+async def test_bootstrapping_node_accepts_only_root_token_but_serves_readyz(
+    tmp_path: Path, token_file: Path
+) -> None:
     config, _ = configs(tmp_path, 2)
     async with Node(replace(config, root_token_file=token_file)) as node:
-        async with AsyncClient(node.url, learn=False) as stranger:
+        async with AsyncClient(node.url, learn=False) as anonymous:
             with pytest.raises(Unauthenticated, match="only the root token is valid"):
-                await stranger.status()
+                await anonymous.status()
         async with node.client(learn=False) as admin:
             assert (await admin.status())["role"] == "bootstrapping"
-        async with aiohttp.ClientSession() as browser, browser.get(f"{node.url}/readyz") as answer:
-            assert await answer.json() == {"status": "waiting for members", "node": "n1"}
-            assert answer.headers["Cache-Control"] == "no-cache"
-        # A user of the group that was at this address before must go on to another node.
+        async with aiohttp.ClientSession() as browser, browser.get(f"{node.url}/readyz") as response:
+            assert await response.json() == {"status": "waiting for members", "node": "n1"}
+            assert response.headers["Cache-Control"] == "no-cache"
+        # A user of the group that previously had this address must fail over to another node.
         async with aiohttp.ClientSession(headers={"Authorization": "Bearer of a user"}) as user:
-            answer = await user.get(f"{node.url}/v1/kv/k")
-            assert (answer.status, "n2" in await answer.text()) == (503, False)
-            assert answer.headers["Cache-Control"] == "no-cache"
+            response = await user.get(f"{node.url}/v1/kv/k")
+            assert (response.status, "n2" in await response.text()) == (503, False)
+            assert response.headers["Cache-Control"] == "no-cache"
 
 
-async def test_invalid_http_is_not_logged_before_the_cluster_is_created(
+async def test_invalid_http_request_is_not_logged_during_bootstrap(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     config, _ = configs(tmp_path, 2)
     async with (
         Node(config) as node,
         aiohttp.ClientSession() as session,
-        session.get(f"{node.url}/{'x' * 40_000}") as answer,
+        session.get(f"{node.url}/{'x' * 40_000}") as response,
     ):
-        assert answer.status == 400
+        assert response.status == 400
     assert [record for record in caplog.records if record.name.startswith("aiohttp")] == []
 
 
 @pytest.mark.parametrize("content", [None, "", "short", "x" * 2000, "with a space in it, twice", "\xff" * 30])
-def test_a_node_without_its_token_does_not_start(tmp_path: Path, content: str | None) -> None:
+def test_missing_or_invalid_root_token_file_is_config_error(tmp_path: Path, content: str | None) -> None:
     file = tmp_path / "root.token"
     if content is not None:
         file.write_text(content, encoding="latin-1")
@@ -125,6 +127,6 @@ def test_a_node_without_its_token_does_not_start(tmp_path: Path, content: str | 
     assert not content or content not in str(caught.value)
 
 
-def test_a_configuration_does_not_show_the_token(tmp_path: Path, token_file: Path) -> None:
+def test_config_repr_omits_root_token(tmp_path: Path, token_file: Path) -> None:
     (config,) = configs(tmp_path, 1, root_token_file=token_file)
     assert ROOT_TOKEN not in repr(config)

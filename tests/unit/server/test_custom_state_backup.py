@@ -1,4 +1,4 @@
-"""Backups carry the state of a custom state machine."""
+"""Tests for backing up and restoring a custom state machine."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ async def save_backup(directory: Path, machine: Words | None, words: list[str]) 
         await client.put("key", "value")
         for word in words:
             await node.propose(word.encode())
-        with closing(await node.database.backup()) as pieces:
-            path.write_bytes(b"".join(pieces))
+        with closing(await node.database.backup()) as stream:
+            path.write_bytes(b"".join(stream))
     return path
 
 
@@ -53,7 +53,9 @@ async def test_restored_members_have_custom_state_and_keys(tmp_path: Path, words
 
 
 @pytest.mark.parametrize("has_custom_state", [True, False])
-async def test_mismatched_node_refuses_restored_data(tmp_path: Path, has_custom_state: bool) -> None:
+async def test_restored_node_fails_to_start_on_custom_state_machine_mismatch(
+    tmp_path: Path, has_custom_state: bool
+) -> None:
     words = ["one"] if has_custom_state else []
     path = await save_backup(tmp_path, Words() if has_custom_state else None, words)
     (config,) = configs(tmp_path, 1)
@@ -67,7 +69,7 @@ async def test_mismatched_node_refuses_restored_data(tmp_path: Path, has_custom_
     assert machine.words == words
 
 
-async def test_node_that_skipped_custom_commands_refuses_backup(tmp_path: Path) -> None:
+async def test_node_that_skipped_custom_commands_rejects_backup(tmp_path: Path) -> None:
     (config,) = configs(tmp_path, 1)
     async with Node(config, Words()) as node:
         await node.propose(b"one")
@@ -77,14 +79,14 @@ async def test_node_that_skipped_custom_commands_refuses_backup(tmp_path: Path) 
             await node.database.backup()
 
 
-async def test_node_with_custom_state_refuses_to_send_its_log(tmp_path: Path) -> None:
+async def test_node_with_custom_state_rejects_continuous_backup(tmp_path: Path) -> None:
     (config,) = configs(tmp_path, 1)
     async with Node(config, Words()) as node, node.client() as client:
         with pytest.raises(BadRequest, match="continuous backups only support keys"):
             await client.snapshots.read_log(0)
 
 
-def test_checker_rejects_truncated_custom_state() -> None:
+def test_snapshot_checker_rejects_truncated_custom_state() -> None:
     checker = SnapshotChecker()
     checker.feed(next(encode_custom_state_chunks(bytes(200_000), 0)))
     with pytest.raises(ValueError, match="is missing"):

@@ -1,4 +1,4 @@
-"""The removal of the log that a repair has replaced."""
+"""Tests for the corruption monitor's removal of quarantined log segments."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.virtual_time import advance
 
 
 class Stubborn(Reluctant):
-    """Can't remove files that were set aside, until it is told to."""
+    """Fails to delete quarantined files while ``refuses`` is set."""
 
     refuses = True
 
@@ -25,7 +25,7 @@ class Stubborn(Reluctant):
         super().unlink(path)
 
 
-async def test_a_replaced_log_that_cannot_be_removed_goes_with_a_later_pass(tmp_path: Path) -> None:
+async def test_failed_removal_of_quarantined_segment_is_retried_by_later_scrub(tmp_path: Path) -> None:
     files = Stubborn()
     async with lone(tmp_path, files, scrub_interval_s=1.0) as node:
         replaced = tmp_path / (format_segment_name(1, 1) + QUARANTINE_SUFFIX)

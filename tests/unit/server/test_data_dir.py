@@ -1,4 +1,4 @@
-"""A running node whose files are deleted or replaced."""
+"""Tests for a running node whose files are deleted or replaced."""
 
 from __future__ import annotations
 
@@ -39,7 +39,9 @@ def replace_directory(directory: Path) -> None:
 
 
 @pytest.mark.parametrize("lose", [delete_log, replace_log, empty_directory, shutil.rmtree, replace_directory])
-async def test_a_node_without_its_log_stops(tmp_path: Path, lose: Callable[[Path], None]) -> None:
+async def test_node_stops_when_its_log_is_deleted_or_replaced(
+    tmp_path: Path, lose: Callable[[Path], None]
+) -> None:
     (config,) = configs(tmp_path, 1)
     node = Node(config)
     await node.start()
@@ -53,7 +55,7 @@ async def test_a_node_without_its_log_stops(tmp_path: Path, lose: Callable[[Path
         await node.database.put(b"k", b"2", deadline=after(1_000))
 
 
-async def test_files_that_a_node_can_rebuild_do_not_stop_it(tmp_path: Path) -> None:
+async def test_node_survives_deletion_of_non_log_files_and_recreates_lock(tmp_path: Path) -> None:
     (config,) = configs(tmp_path, 1)
     async with running(config) as node:
         await node._started_runtime.service.take_snapshot(after(5_000))
@@ -65,7 +67,7 @@ async def test_files_that_a_node_can_rebuild_do_not_stop_it(tmp_path: Path) -> N
         assert (config.data_dir / "LOCK").read_text() == f"{os.getpid()}\n"
 
 
-async def test_a_program_may_change_its_working_directory(
+async def test_node_with_relative_data_dir_survives_working_directory_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (planned,) = configs(tmp_path, 1)

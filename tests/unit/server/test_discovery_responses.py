@@ -1,4 +1,4 @@
-"""A starting node reads the whole response of another node, however the network splits it."""
+"""Tests that discovery reads the whole response of another node, however the network splits it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The driver carries out each ``Ready`` in the right order, and acknowledges nothing before it is durable."""
+"""Tests that the driver processes each ``Ready`` in order, and acknowledges nothing before it is durable."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.server.rig import Heartbeat, Rig, append, outcome
 from tests.support.virtual_time import advance, after, settle
 
 
-async def test_a_promise_leaves_when_its_write_is_durable() -> None:
+async def test_append_reply_is_sent_only_after_write_is_durable() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.hear("n2", append(1, 3))
     assert rig.events == ["write"]
@@ -32,14 +32,14 @@ async def test_a_promise_leaves_when_its_write_is_durable() -> None:
     assert rig.sent(AppendEntriesReply) == [AppendEntriesReply(Index(3))]
 
 
-async def test_a_message_does_not_wait_for_the_disk() -> None:
+async def test_heartbeat_reply_does_not_wait_for_disk() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.hear("n2", append(1, 3))
     await rig.hear("n2", Heartbeat(Index(0), Index(0), 7))
     assert rig.events == ["write", HeartbeatReply(7)]
 
 
-async def test_promises_leave_in_the_order_of_their_writes() -> None:
+async def test_append_replies_are_sent_in_order_as_their_writes_complete() -> None:
     rig = Rig("n1", "n2", "n3")
     for index in (1, 2, 3):
         await rig.hear("n2", append(index, index))
@@ -49,11 +49,12 @@ async def test_promises_leave_in_the_order_of_their_writes() -> None:
         assert rig.sent(AppendEntriesReply) == [AppendEntriesReply(Index(i)) for i in range(1, index + 1)]
 
 
-async def test_a_promise_without_a_write_waits_for_the_writes_before_it() -> None:
+async def test_reply_to_duplicate_append_waits_for_earlier_writes() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.hear("n2", append(1, 1))
     await rig.hear("n2", append(2, 2))
-    await rig.hear("n2", append(1, 2))  # again: nothing to write, but what it promises isn't durable yet
+    # duplicate: nothing to write, but the entries aren't durable yet
+    await rig.hear("n2", append(1, 2))
     assert rig.events == ["write", "write"]
     await rig.complete()
     assert rig.sent(AppendEntriesReply) == [AppendEntriesReply(Index(1))]
@@ -63,7 +64,7 @@ async def test_a_promise_without_a_write_waits_for_the_writes_before_it() -> Non
     assert len(rig.sent(AppendEntriesReply)) == 4, "with no write under way it leaves at once"
 
 
-async def test_a_vote_is_given_when_it_is_durable() -> None:
+async def test_vote_reply_is_sent_only_after_vote_is_durable() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.hear("n2", RequestVote(Index(0), Term(0)), term=5)
     assert rig.events == ["write"]
@@ -74,7 +75,7 @@ async def test_a_vote_is_given_when_it_is_durable() -> None:
     assert rig.sent(RequestVoteReply) == [RequestVoteReply(granted=True)]
 
 
-async def test_a_candidate_asks_when_its_own_vote_is_durable() -> None:
+async def test_candidate_requests_votes_only_after_own_vote_is_durable() -> None:
     rig = Rig("n1", "n2", "n3")
     await advance(301)
     assert [type(event) for event in rig.events] == [PreVote, PreVote]
@@ -84,7 +85,7 @@ async def test_a_candidate_asks_when_its_own_vote_is_durable() -> None:
     assert len(rig.sent(RequestVote)) == 2
 
 
-async def test_a_leader_sends_while_its_own_disk_writes() -> None:
+async def test_leader_replicates_and_commits_before_own_write_is_durable() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
     ticket = rig.put()
@@ -98,7 +99,7 @@ async def test_a_leader_sends_while_its_own_disk_writes() -> None:
     assert len(rig.under_way) == 1
 
 
-async def test_a_leader_counts_itself_when_its_own_disk_has_it() -> None:
+async def test_leader_counts_toward_quorum_only_after_own_write_is_durable() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
     tickets = [rig.put(b"a")]
@@ -113,7 +114,7 @@ async def test_a_leader_counts_itself_when_its_own_disk_has_it() -> None:
     assert [outcome(ticket) for ticket in tickets] == [PutResult(1, 1), PutResult(2, 1)]
 
 
-async def test_a_cluster_of_one_answers_from_its_disk() -> None:
+async def test_single_node_acknowledges_write_only_once_durable() -> None:
     rig = Rig("n1")
     await settle()
     await rig.complete()  # its vote
@@ -125,7 +126,7 @@ async def test_a_cluster_of_one_answers_from_its_disk() -> None:
     assert outcome(ticket) == PutResult(1, 1)
 
 
-async def test_what_comes_in_one_pass_is_one_turn() -> None:
+async def test_writes_in_same_loop_iteration_share_one_turn_and_entry() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
     before = rig.replica.turns
@@ -139,7 +140,7 @@ async def test_what_comes_in_one_pass_is_one_turn() -> None:
     assert [outcome(ticket) for ticket in tickets] == [PutResult(i, 1) for i in range(1, 101)]
 
 
-async def test_a_durable_write_that_decides_nothing_costs_no_turn() -> None:
+async def test_completed_disk_write_that_commits_nothing_runs_no_turn() -> None:
     follower = Rig("n1", "n2", "n3")
     leader = Rig("n1", "n2", "n3")
     await follower.hear("n2", append(1, 3))
@@ -157,14 +158,14 @@ async def test_a_durable_write_that_decides_nothing_costs_no_turn() -> None:
     assert leader.replica.turns == before + 1
 
 
-async def test_a_candidate_that_has_counted_itself_knows_when_to_ask_again() -> None:
+async def test_candidate_retries_election_early_after_leader_connection_loss() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.hear("n2", append(1, 1))
     await rig.complete()
     rig.driver.on_peer_lost(NodeId("n2"))
     await advance(10)
     await rig.hear("n3", PreVoteReply(Term(2), granted=True))
-    await advance(20)  # no timer is left but that of the election
+    await advance(20)  # only the election timer is left
     await rig.complete()
     assert rig.sent(RequestVote) != []
     rig.events.clear()
@@ -172,7 +173,7 @@ async def test_a_candidate_that_has_counted_itself_knows_when_to_ask_again() -> 
     assert rig.sent(PreVote) != [], "long before an election timeout: its leader's link broke"
 
 
-async def test_a_barrier_waits_for_a_majority() -> None:
+async def test_read_barrier_waits_for_heartbeat_quorum() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
     ticket = rig.driver.read_barrier(after(5000))
@@ -185,7 +186,7 @@ async def test_a_barrier_waits_for_a_majority() -> None:
     assert ticket.result() is None
 
 
-async def test_requests_end_at_their_deadline() -> None:
+async def test_requests_without_leader_fail_with_no_quorum_at_deadline() -> None:
     rig = Rig("n1", "n2", "n3")
     loop = asyncio.get_running_loop()
     start = loop.time()
@@ -198,7 +199,7 @@ async def test_requests_end_at_their_deadline() -> None:
         assert deadline_ms <= waited_ms < deadline_ms + 2
 
 
-async def test_a_client_that_is_gone_does_no_harm() -> None:
+async def test_canceled_requests_do_not_affect_other_requests() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
     tickets = [rig.put(b"%d" % i) for i in range(4)]
@@ -215,11 +216,11 @@ async def test_a_client_that_is_gone_does_no_harm() -> None:
     assert barriers[1].done()
     late = rig.put(b"late", timeout_ms=30)
     late.cancel()
-    await advance(100)  # its deadline finds nobody
+    await advance(100)  # the deadline of the canceled request passes
     assert rig.fatal == []
 
 
-async def test_staleness() -> None:
+async def test_staleness_is_unknown_until_first_commit_then_grows_with_time() -> None:
     rig = Rig("n1", "n2", "n3")
     await settle()
     assert rig.driver.staleness_ms() is None

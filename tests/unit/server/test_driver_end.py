@@ -1,4 +1,4 @@
-"""The driver stops after a disk error, a broken invariant or a stop, and answers all waiting requests."""
+"""Tests for driver shutdown after a disk error, an invariant violation, a bug or ``stop``."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.virtual_time import advance, after, settle
 
 
 async def with_waiters() -> tuple[Rig, dict[str, asyncio.Future[Any]]]:
-    """A leader with a write under way, one that is in no batch yet, and a read."""
+    """Return a leader and its requests: an in-flight write, a write that isn't batched yet, and a read."""
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
     waiters: dict[str, asyncio.Future[Any]] = {
@@ -27,8 +27,8 @@ async def with_waiters() -> tuple[Rig, dict[str, asyncio.Future[Any]]]:
     return rig, waiters
 
 
-async def test_requests_that_fail_together_have_errors_of_their_own() -> None:
-    """A batch in several parts changes its error: some of its operations were applied."""
+async def test_requests_failing_together_get_separate_error_objects() -> None:
+    """A multi-part batch mutates its error if some of its operations were applied."""
     rig = Rig("n1", "n2", "n3")
     tickets = [rig.put(b"a", 100), rig.put(b"b", 100)]
     await advance(101)
@@ -38,9 +38,9 @@ async def test_requests_that_fail_together_have_errors_of_their_own() -> None:
 
 
 def check_told(waiters: dict[str, asyncio.Future[Any]]) -> None:
-    told = {name: outcome(ticket) for name, ticket in waiters.items()}
-    assert all(isinstance(error, ShuttingDown) for error in told.values()), told
-    assert {name: error.outcome for name, error in told.items()} == {
+    errors = {name: outcome(ticket) for name, ticket in waiters.items()}
+    assert all(isinstance(error, ShuttingDown) for error in errors.values()), errors
+    assert {name: error.outcome for name, error in errors.items()} == {
         "under way": Outcome.UNKNOWN,
         "read": Outcome.NOT_APPLIED,
         "pending": Outcome.NOT_APPLIED,
@@ -48,7 +48,7 @@ def check_told(waiters: dict[str, asyncio.Future[Any]]) -> None:
 
 
 async def check_silent(rig: Rig) -> None:
-    """Whatever comes now, nothing leaves, nothing is written, and requests are refused."""
+    """Assert that the stopped driver sends nothing, writes nothing and rejects requests."""
     rig.events.clear()
     await rig.complete(len(rig.under_way))
     await rig.hear("n2", AppendEntriesReply(Index(2)), HeartbeatReply(99))
@@ -59,13 +59,13 @@ async def check_silent(rig: Rig) -> None:
     assert rig.events == []
     assert rig.replica.turns == turns
     assert rig.machine.store.revision == 0
-    for ask in (rig.put, lambda: rig.driver.read_barrier(after(100))):
-        with pytest.raises(ShuttingDown) as refused:
-            ask()
-        assert refused.value.outcome is Outcome.NOT_APPLIED
+    for submit in (rig.put, lambda: rig.driver.read_barrier(after(100))):
+        with pytest.raises(ShuttingDown) as raised:
+            submit()
+        assert raised.value.outcome is Outcome.NOT_APPLIED
 
 
-async def test_after_a_failed_disk_nothing_is_acknowledged() -> None:
+async def test_disk_error_fails_pending_requests_and_stops_driver() -> None:
     rig, waiters = await with_waiters()
     error = OSError(5, "Input/output error")
     rig.driver.fail(error)
@@ -75,7 +75,7 @@ async def test_after_a_failed_disk_nothing_is_acknowledged() -> None:
     assert rig.fatal == [error]
 
 
-async def test_a_promise_whose_write_failed_never_leaves() -> None:
+async def test_append_reply_is_not_sent_after_disk_error() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.hear("n2", append(1, 1))
     await rig.hear("n2", append(2, 2))
@@ -85,7 +85,7 @@ async def test_a_promise_whose_write_failed_never_leaves() -> None:
     assert rig.sent(AppendEntriesReply) == [AppendEntriesReply(Index(1))]
 
 
-async def test_a_broken_invariant_stops_the_node_once() -> None:
+async def test_invariant_violation_stops_driver_and_is_reported_once() -> None:
     rig, waiters = await with_waiters()
     await rig.hear("n2", Heartbeat(Index(0), Index(0), 1))  # another leader of our own term
     assert [type(error) for error in rig.fatal] == [InvariantViolation]
@@ -99,7 +99,7 @@ def broken(*_: Any) -> Any:
 
 
 @pytest.mark.parametrize("method", ["tick", "step", "on_peer_lost", "on_persisted", "take_ready", "apply"])
-async def test_a_bug_anywhere_in_the_replica_stops_the_node_once(method: str) -> None:
+async def test_replica_exception_stops_driver_and_is_reported_once(method: str) -> None:
     rig, waiters = await with_waiters()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(rig.replica.node if method == "on_persisted" else rig.replica, method, broken)
@@ -112,7 +112,7 @@ async def test_a_bug_anywhere_in_the_replica_stops_the_node_once(method: str) ->
 
 
 @pytest.mark.parametrize("method", ["write", "send"])
-async def test_a_bug_in_disk_or_links_stops_the_node_once(method: str) -> None:
+async def test_disk_or_transport_exception_fails_requests_and_is_reported_once(method: str) -> None:
     rig, waiters = await with_waiters()
     setattr(rig, method, broken)
     await settle()
@@ -120,7 +120,7 @@ async def test_a_bug_in_disk_or_links_stops_the_node_once(method: str) -> None:
     assert all(isinstance(outcome(ticket), ShuttingDown) for ticket in waiters.values())
 
 
-async def test_stop_answers_everyone() -> None:
+async def test_stop_fails_pending_requests_without_fatal_error() -> None:
     rig, waiters = await with_waiters()
     waiters["gone"] = rig.put(b"c")
     waiters.pop("gone").cancel()
@@ -131,22 +131,21 @@ async def test_stop_answers_everyone() -> None:
     assert rig.fatal == [], "a stop is no failure"
 
 
-async def test_stop_with_nobody_waiting() -> None:
+async def test_driver_stopped_before_first_turn_does_no_io_and_rejects_requests() -> None:
     rig = Rig("n1", "n2", "n3")
     rig.driver.stop("before the first turn")
     await check_silent(rig)
 
 
-async def test_a_read_that_is_granted_but_not_applied_still_waits() -> None:
-    """... as its status says."""
+async def test_confirmed_read_stays_pending_until_read_index_is_applied() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.hear("n2", append(1, 1), Heartbeat(Index(0), Index(0), 1))
     await rig.complete()
     read = rig.driver.read_barrier(after(5000))
     await settle()
-    (asked,) = rig.sent(ReadIndex)
-    assert isinstance(asked, ReadIndex)
-    await rig.hear("n2", ReadIndexReply(asked.context, Index(1)))
+    (request,) = rig.sent(ReadIndex)
+    assert isinstance(request, ReadIndex)
+    await rig.hear("n2", ReadIndexReply(request.context, Index(1)))
     assert rig.replica.pending_counts["barriers"] == 1
     await rig.hear("n2", Heartbeat(Index(1), Index(1), 2))
     assert read.done()

@@ -1,4 +1,4 @@
-"""An idle driver sleeps: it runs few turns, and none without a result."""
+"""Tests for the driver's timers: few turns while idle, and no spurious timeouts after a process pause."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ HEARTBEAT_MS = 50
 
 
 async def keep_leading(rig: Rig) -> None:
-    """Answer as two followers would, for ten seconds."""
+    """Reply to heartbeats as two followers would, for ten seconds."""
     for round_number in range(1, TEN_S // HEARTBEAT_MS + 1):
         await advance(HEARTBEAT_MS)
         for follower in ("n2", "n3"):
             await rig.hear(follower, HeartbeatReply(round_number))
 
 
-async def test_an_idle_leader() -> None:
+async def test_idle_leader_runs_bounded_number_of_turns_per_heartbeat() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
     before = rig.replica.turns
@@ -39,11 +39,11 @@ async def test_an_idle_leader() -> None:
     assert rig.driver_leads
     heartbeats = len(rig.sent(Heartbeat)) // 2
     assert 180 <= heartbeats <= 210
-    answers = heartbeats * 2
-    assert rig.replica.turns - before <= 2 * heartbeats + answers + 10
+    replies = heartbeats * 2
+    assert rig.replica.turns - before <= 2 * heartbeats + replies + 10
 
 
-async def test_an_idle_leader_of_one() -> None:
+async def test_idle_single_node_runs_at_most_two_turns_per_heartbeat_interval() -> None:
     rig = Rig("n1")
     await settle()
     await rig.complete()
@@ -54,7 +54,7 @@ async def test_an_idle_leader_of_one() -> None:
     assert rig.replica.turns - before <= 2 * TEN_S / HEARTBEAT_MS + 10
 
 
-async def test_an_idle_follower() -> None:
+async def test_idle_follower_runs_at_most_one_turn_per_heartbeat() -> None:
     rig = Rig("n1", "n2", "n3")
     before = rig.replica.turns
     for round_number in range(TEN_S // HEARTBEAT_MS):
@@ -64,7 +64,7 @@ async def test_an_idle_follower() -> None:
     assert rig.replica.turns - before <= TEN_S / HEARTBEAT_MS + 2, "no turn for a timer that was put off"
 
 
-async def test_a_node_that_is_cut_off() -> None:
+async def test_isolated_node_keeps_sending_pre_votes_without_spinning() -> None:
     rig = Rig("n1", "n2", "n3")
     before = rig.replica.turns
     await advance(TEN_S)
@@ -72,7 +72,7 @@ async def test_a_node_that_is_cut_off() -> None:
     assert rig.replica.turns - before <= 3 * TEN_S / 300 + 10
 
 
-async def test_a_waiting_request_costs_no_turns() -> None:
+async def test_uncommitted_writes_do_not_make_driver_spin() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
     tickets: list[asyncio.Future[object]] = [rig.put(b"%d" % i, timeout_ms=2 * TEN_S) for i in range(100)]
@@ -88,16 +88,16 @@ async def test_a_waiting_request_costs_no_turns() -> None:
     assert all(ticket.done() for ticket in tickets)
 
 
-async def test_what_is_due_at_once_stops_no_timer() -> None:
-    """A change that a leader accepted at an index which holds something else is asked for again, now."""
+async def test_immediate_membership_change_retry_leaves_timers_running() -> None:
+    """A change is retried immediately if the index at which the leader accepted it holds another entry."""
     rig = Rig("n1", "n2", "n3")
     await rig.hear("n2", append(1, 1, commit=1))
     await rig.complete()
     change = rig.driver.change_members(RemoveMember(NodeId("n3")), force=False, deadline=after(TEN_S))
     await advance(1)
-    (asked,) = rig.sent(ChangeMembers)
-    assert isinstance(asked, ChangeMembers)
-    await rig.hear("n2", ChangeMembersReply(asked.context, MembershipChangeStatus.ACCEPTED, Index(1), ""))
+    (request,) = rig.sent(ChangeMembers)
+    assert isinstance(request, ChangeMembers)
+    await rig.hear("n2", ChangeMembersReply(request.context, MembershipChangeStatus.ACCEPTED, Index(1), ""))
     await advance(1)
     assert len(rig.sent(ChangeMembers)) == 2
     await advance(TEN_S)
@@ -106,8 +106,8 @@ async def test_what_is_due_at_once_stops_no_timer() -> None:
     change.exception()
 
 
-async def test_a_write_is_durable_when_the_driver_hears_of_it() -> None:
-    """... not when it last had a turn: of the time in which it stood still, an election timeout counts."""
+async def test_pause_during_disk_write_adds_at_most_election_timeout_to_cluster_time() -> None:
+    """The driver must use the time at which the write completes, not the time of its last turn."""
     rig = Rig("n1")
     await settle()
     await rig.complete()
@@ -125,13 +125,13 @@ async def test_a_write_is_durable_when_the_driver_hears_of_it() -> None:
     assert write.done()
 
 
-async def test_a_follower_that_stood_still_hears_its_leader_before_it_stands_for_election() -> None:
+async def test_follower_does_not_campaign_right_after_process_pause() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.hear("n2", Heartbeat(Index(0), Index(0), 1))
     await rig.complete()
     for _ in range(5):
         await advance(HEARTBEAT_MS)
-        stand_still(1_000)  # its process got no processor time
+        stand_still(1_000)  # the process gets no CPU time
         await settle()  # timers run now, before it has read what the leader sent
         await advance(10)
         assert rig.sent(PreVote) == []
@@ -140,7 +140,7 @@ async def test_a_follower_that_stood_still_hears_its_leader_before_it_stands_for
     assert len(rig.sent(PreVote)) == 2, "the leader's silence counts while this node runs"
 
 
-async def test_a_leader_that_stood_still_hears_its_followers_before_it_steps_down() -> None:
+async def test_leader_does_not_step_down_right_after_process_pause() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
     stand_still(1_000)
@@ -153,19 +153,19 @@ async def test_a_leader_that_stood_still_hears_its_followers_before_it_steps_dow
     assert not rig.driver_leads, "no follower answers"
 
 
-async def test_a_timer_that_is_early_does_not_spin() -> None:
-    """uvloop rounds timers to milliseconds, so it runs those of less than half a millisecond at once."""
+async def test_timer_firing_early_does_not_make_driver_spin() -> None:
+    """uvloop rounds timers to milliseconds, so a timer under half a millisecond fires immediately."""
     loop = asyncio.get_running_loop()
     timers = itertools.count()
-    most = 100
+    max_timers = 100
     call_at = loop.call_at
 
     def early(when: float, *arguments: Any, **options: Any) -> asyncio.TimerHandle:
-        return call_at(when - 0.0004 * (next(timers) < most), *arguments, **options)
+        return call_at(when - 0.0004 * (next(timers) < max_timers), *arguments, **options)
 
     with mock.patch.object(loop, "call_at", early):
         rig = Rig("n1")
         await advance(1)
         await rig.complete()
         await advance(10 * HEARTBEAT_MS)
-    assert 10 < next(timers) < most
+    assert 10 < next(timers) < max_timers

@@ -1,4 +1,4 @@
-"""Work that can go on does so at once: it waits for no heartbeat, and for no other timer."""
+"""Tests that the driver resumes unblocked work immediately, without waiting for a heartbeat or timer."""
 
 from __future__ import annotations
 
@@ -33,20 +33,20 @@ async def following() -> Rig:
 
 
 @pytest.mark.parametrize("by_lease", [False, True])
-async def test_a_read_is_sent_when_the_one_before_it_is_granted(by_lease: bool) -> None:
+async def test_queued_read_is_sent_as_soon_as_previous_read_is_confirmed(by_lease: bool) -> None:
     rig = await following()
     first = rig.driver.read_barrier(after(5000), by_lease=by_lease)
     await settle()
     rig.driver.read_barrier(after(5000), by_lease=by_lease)
     await settle()
-    (asked,) = rig.sent(ReadIndex, LeaseRead)
-    assert isinstance(asked, (ReadIndex, LeaseRead))
-    await rig.hear("n2", ReadIndexReply(asked.context, Index(1)))
+    (request,) = rig.sent(ReadIndex, LeaseRead)
+    assert isinstance(request, (ReadIndex, LeaseRead))
+    await rig.hear("n2", ReadIndexReply(request.context, Index(1)))
     assert first.done()
     assert len(rig.sent(ReadIndex, LeaseRead)) == 2
 
 
-async def test_a_write_is_sent_when_the_one_before_it_is_applied() -> None:
+async def test_queued_write_is_appended_as_soon_as_earlier_batch_is_applied() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
     for key in (b"a", b"b", b"c"):
@@ -58,7 +58,7 @@ async def test_a_write_is_sent_when_the_one_before_it_is_applied() -> None:
     assert rig.replica.node.log.last_index == 4
 
 
-async def test_a_small_batch_waits_for_a_larger_one_only_until_that_may_be_lost() -> None:
+async def test_small_batch_waits_one_heartbeat_for_larger_inflight_batch() -> None:
     rig = await following()
     rig.put(b"a")
     rig.put(b"b")
@@ -70,7 +70,7 @@ async def test_a_small_batch_waits_for_a_larger_one_only_until_that_may_be_lost(
     assert len(rig.sent(Propose)) == 2
 
 
-async def test_a_write_is_appended_when_the_disk_of_the_leader_makes_room() -> None:
+async def test_blocked_write_is_replicated_as_soon_as_leader_disk_catches_up() -> None:
     rig = Rig("n1", "n2", "n3", limits=RaftLimits(max_pending_bytes=1))
     await rig.lead()
     first = rig.put(b"a")
@@ -86,7 +86,7 @@ async def test_a_write_is_appended_when_the_disk_of_the_leader_makes_room() -> N
     assert len(rig.sent(AppendEntries)) == 2
 
 
-async def test_a_write_is_sent_when_a_pause_ends() -> None:
+async def test_write_is_forwarded_as_soon_as_replication_resumes() -> None:
     rig = await following()
     rig.driver.set_replication_paused(True)
     rig.put()
@@ -97,7 +97,7 @@ async def test_a_write_is_sent_when_a_pause_ends() -> None:
     assert len(rig.sent(Propose)) == 1
 
 
-async def test_a_read_is_confirmed_when_the_member_that_it_waits_for_is_removed() -> None:
+async def test_read_completes_as_soon_as_awaited_member_is_removed() -> None:
     rig = Rig("n1", "n2")
     await rig.lead()
     rig.driver.change_members(RemoveMember(NodeId("n2")), force=False, deadline=after(5000))
@@ -113,7 +113,7 @@ async def test_a_read_is_confirmed_when_the_member_that_it_waits_for_is_removed(
     assert read.done()
 
 
-async def test_a_change_of_members_is_sent_when_a_leader_is_known() -> None:
+async def test_membership_change_is_sent_as_soon_as_leader_is_known() -> None:
     rig = Rig("n1", "n2", "n3")
     rig.driver.change_members(RemoveMember(NodeId("n3")), force=False, deadline=after(5000))
     await settle()
@@ -122,7 +122,7 @@ async def test_a_change_of_members_is_sent_when_a_leader_is_known() -> None:
 
 
 @pytest.mark.parametrize("disk_is_last", [False, True])
-async def test_a_write_is_answered_in_the_pass_that_commits_it(disk_is_last: bool) -> None:
+async def test_write_completes_in_same_loop_iteration_as_its_commit(disk_is_last: bool) -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
     ticket = rig.put()
@@ -134,7 +134,7 @@ async def test_a_write_is_answered_in_the_pass_that_commits_it(disk_is_last: boo
     assert outcome(ticket) == PutResult(1, 1)
 
 
-async def test_a_message_joins_the_turn_that_requests_have_scheduled() -> None:
+async def test_message_arriving_between_two_writes_does_not_split_their_batch() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
     rig.put(b"a")
@@ -144,14 +144,14 @@ async def test_a_message_joins_the_turn_that_requests_have_scheduled() -> None:
     assert rig.replica.node.log.last_index == 2, "both writes are in one entry"
 
 
-async def test_a_turn_visits_only_the_parts_that_have_requests() -> None:
+async def test_turn_skips_trackers_without_pending_requests() -> None:
     rig = await following()
     read = rig.driver.read_barrier(after(5000))
     with mock.patch.object(PendingWrites, "before_ready") as writes_visited:
         await settle()
-        (asked,) = rig.sent(ReadIndex)
-        assert isinstance(asked, ReadIndex)
-        await rig.hear("n2", ReadIndexReply(asked.context, Index(1)))
+        (request,) = rig.sent(ReadIndex)
+        assert isinstance(request, ReadIndex)
+        await rig.hear("n2", ReadIndexReply(request.context, Index(1)))
         assert read.done()
         with mock.patch.object(PendingReads, "before_ready") as reads_visited:
             await rig.hear("n2", Heartbeat(Index(1), Index(1), 1))

@@ -1,4 +1,4 @@
-"""Nodes within a program, with a state machine of its own or without one."""
+"""Tests for embedded nodes, with and without a custom state machine."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ from tests.support.virtual_time import after
 from tests.support.waiting import DEADLINE_S
 
 
-async def test_a_machine_of_the_programs_own_is_replicated_and_recovered(tmp_path: Path) -> None:
+async def test_custom_state_machine_is_replicated_and_recovered_after_restart(tmp_path: Path) -> None:
     members = configs(tmp_path, 3)
     words = [Words(), Words(), Words()]
     async with AsyncExitStack() as stack:
         nodes = [
-            await stack.enter_async_context(Node(config, each))
-            for config, each in zip(members, words, strict=True)
+            await stack.enter_async_context(Node(config, machine))
+            for config, machine in zip(members, words, strict=True)
         ]
         assert await nodes[0].propose(b"one", idempotency_key="key") == 1
-        assert await nodes[1].propose(b"one", idempotency_key="key") == 1  # it is the same
+        assert await nodes[1].propose(b"one", idempotency_key="key") == 1  # deduplicated
         with pytest.raises(BadRequest, match="'one' is there already"):
             await nodes[2].propose(b"one")
-        for node, each in zip(nodes, words, strict=True):
+        for node, machine in zip(nodes, words, strict=True):
             await node.barrier()
-            assert each.words == ["one"]
+            assert machine.words == ["one"]
             assert node.leader == nodes[0].leader
-        async with nodes[2].client() as client:  # the keys are there, too
+        async with nodes[2].client() as client:  # the key-value store is available too
             put = await client.put("k", "v")
             item = await client.get("k")
             assert item is not None
@@ -44,19 +44,21 @@ async def test_a_machine_of_the_programs_own_is_replicated_and_recovered(tmp_pat
         for node in nodes:
             await node._started_runtime.service.take_snapshot(after(DEADLINE_S * 1000))
         assert await nodes[0].propose(b"two") == 2
-    again = [Words(), Words(), Words()]
+    recovered = [Words(), Words(), Words()]
     async with AsyncExitStack() as stack:
         nodes = [
             await stack.enter_async_context(Node(config, each))
-            for config, each in zip(members, again, strict=True)
+            for config, each in zip(members, recovered, strict=True)
         ]
         assert await nodes[1].propose(b"three") == 3
         await nodes[1].barrier()
-        assert again[1].words == ["one", "two", "three"]
+        assert recovered[1].words == ["one", "two", "three"]
 
 
 @pytest.mark.parametrize("has_snapshot", [False, True])
-async def test_a_recovery_refuses_to_leave_out_the_programs_state(tmp_path: Path, has_snapshot: bool) -> None:
+async def test_disaster_recovery_rejects_data_directory_with_custom_state(
+    tmp_path: Path, has_snapshot: bool
+) -> None:
     (config,) = configs(tmp_path, 1)
     async with Node(config, Words()) as node:
         await node.propose(b"one", idempotency_key="key")
@@ -66,7 +68,7 @@ async def test_a_recovery_refuses_to_leave_out_the_programs_state(tmp_path: Path
         load_surviving_node_state(OsFileSystem(), config.data_dir)
 
 
-async def test_a_node_that_can_not_start_says_why_and_lets_its_directory_go(tmp_path: Path) -> None:
+async def test_start_fails_if_data_dir_is_in_use_or_node_already_started(tmp_path: Path) -> None:
     (config,) = configs(tmp_path, 1)
     async with Node(config):
         with pytest.raises(FatalNodeError, match="in use by process"):
@@ -79,7 +81,7 @@ async def test_a_node_that_can_not_start_says_why_and_lets_its_directory_go(tmp_
             await node.propose(b"x")
 
 
-async def test_a_start_that_is_given_up_leaves_nothing_running(tmp_path: Path) -> None:
+async def test_node_can_start_after_earlier_starts_were_canceled(tmp_path: Path) -> None:
     (config,) = configs(tmp_path, 1)
     for turns in (1, 2, 3, 5):
         starting = asyncio.create_task(Node(config).start())
@@ -93,7 +95,7 @@ async def test_a_start_that_is_given_up_leaves_nothing_running(tmp_path: Path) -
             await node.propose("text")  # type: ignore[arg-type]
 
 
-async def test_a_node_that_was_never_started_says_so(tmp_path: Path) -> None:
+async def test_unstarted_node_allows_stop_but_barrier_raises(tmp_path: Path) -> None:
     (config,) = configs(tmp_path, 1)
     node = Node(config)
     await node.stop()
@@ -101,7 +103,7 @@ async def test_a_node_that_was_never_started_says_so(tmp_path: Path) -> None:
         await node.barrier()
 
 
-async def test_a_machine_with_a_bug_stops_the_node_and_says_so(tmp_path: Path) -> None:
+async def test_exception_in_custom_apply_stops_node_with_fatal_error(tmp_path: Path) -> None:
     class Broken(Words):
         def apply(self, time_ms: int, command: bytes) -> int:
             raise ZeroDivisionError("a bug in it")
@@ -116,22 +118,22 @@ async def test_a_machine_with_a_bug_stops_the_node_and_says_so(tmp_path: Path) -
         await node.wait()
 
 
-async def test_a_node_counts_its_work(tmp_path: Path) -> None:
+async def test_metrics_count_batches_elections_turns_and_fsyncs(tmp_path: Path) -> None:
     (config,) = configs(tmp_path, 1)
     async with Node(config, Words()) as node, aiohttp.ClientSession() as session:
         for number in range(3):
             await node.propose(b"%d" % number)
         async with session.get(f"{node.url}/metrics") as reply:
             text = await reply.text()
-    found = {
+    metrics = {
         sample.name: sample.value
         for family in text_string_to_metric_families(text)
         for sample in family.samples
         if not sample.labels
     }
-    assert found["raftkv_batch_commands_sum"] >= 3
-    assert found["raftkv_commit_seconds_count"] == found["raftkv_batch_commands_count"] >= 3
-    assert found["raftkv_elections_total"] == found["raftkv_leader_changes_total"] == 1
+    assert metrics["raftkv_batch_commands_sum"] >= 3
+    assert metrics["raftkv_commit_seconds_count"] == metrics["raftkv_batch_commands_count"] >= 3
+    assert metrics["raftkv_elections_total"] == metrics["raftkv_leader_changes_total"] == 1
     for name in ("turn", "apply", "fsync"):
-        assert found[f"raftkv_{name}_seconds_count"] >= 3
-        assert found[f"raftkv_{name}_seconds_sum"] > 0
+        assert metrics[f"raftkv_{name}_seconds_count"] >= 3
+        assert metrics[f"raftkv_{name}_seconds_sum"] > 0

@@ -1,4 +1,4 @@
-"""The warning of a node that other machines can use although it isn't protected."""
+"""Tests for the warning about an unprotected node that other machines can reach."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ def warnings(host: str, *, insecure: bool = False, requires_credentials: bool = 
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "10.0.0.1", "::"])
-def test_other_machines_can_use_it(host: str) -> None:
+def test_unprotected_non_loopback_address_warns_unless_insecure_is_set(host: str) -> None:
     (both,) = warnings(host)
     assert both.startswith("NOT ENCRYPTED, AND NO CREDENTIALS REQUIRED")
     assert "Set --tls-cert, --tls-key and --tls-ca, and --root-token-file, or --insecure" in both
-    (one,) = warnings(host, requires_credentials=True)
-    assert one.startswith("NOT ENCRYPTED: ")
-    assert "--root-token-file" not in one
+    (tls_only,) = warnings(host, requires_credentials=True)
+    assert tls_only.startswith("NOT ENCRYPTED: ")
+    assert "--root-token-file" not in tls_only
     assert warnings(host, insecure=True) == []
 
 
-def test_only_this_machine_can_use_it() -> None:
+def test_loopback_address_logs_no_warning() -> None:
     assert warnings("127.0.0.1") == warnings("localhost") == []
 
 
-def test_only_the_port_for_grpc_is_exposed() -> None:
+def test_exposed_grpc_port_alone_logs_warning() -> None:
     local = Address("127.0.0.1", 8001)
     me = NodeId("n1")
     config = Config(me, Path("data"), local, local, {me: local}, grpc_listen=Address("10.0.0.1", 2379))

@@ -1,4 +1,4 @@
-"""A node's regular garbage collection, which frees old cycles that Python's own would leave for long."""
+"""Tests for periodic garbage collection, which frees old cycles that Python would keep for a long time."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def without_other_collections() -> Iterator[None]:
         pytest.param(0, 0, False, False, id="unknown number of objects"),
     ],
 )
-async def test_an_old_cycle_is_freed_within_a_minute_unless_that_could_take_long(
+async def test_old_cycle_is_freed_within_minute_unless_collection_could_be_slow(
     objects: int, keys: int, visits_rows: bool, is_freed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "getallocatedblocks", lambda: objects)

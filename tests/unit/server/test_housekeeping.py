@@ -1,4 +1,4 @@
-"""The leader's background tasks."""
+"""Tests for housekeeping: feature level upgrades, lease expiry and history trimming."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CONFIG = SimpleNamespace(history_changes=10, history_ms=1000)
 
 
 def housekeeping(table: Table, *peers: PeerView, leads: bool = True) -> LeaderHousekeeper:
-    """Of n1, one of n1 and n2, which proposes to ``table``."""
+    """Return the housekeeper of n1, in a cluster of n1 and n2. It proposes to ``table``."""
     now_ms = round(asyncio.get_running_loop().time() * 1000) if leads else None
     node = SimpleNamespace(
         node_id=NodeId("n1"), cluster_time_ms=now_ms, membership=Membership.from_voters("n1", "n2")
@@ -40,7 +40,9 @@ def housekeeping(table: Table, *peers: PeerView, leads: bool = True) -> LeaderHo
 
 
 @pytest.mark.parametrize(("level", "raised"), [(NEXT_LEVEL, True), (FEATURE_LEVEL, False), (None, False)])
-async def test_the_level_rises_when_all_members_understand_it(level: int | None, raised: bool) -> None:
+async def test_feature_level_is_raised_only_when_all_members_support_it(
+    level: int | None, raised: bool
+) -> None:
     table = Table()
     status = None if level is None else {"supported_level": level}
     peer = PeerView(NodeId("n2"), "a:1", True, None, status, 1.0)
@@ -49,7 +51,7 @@ async def test_the_level_rises_when_all_members_understand_it(level: int | None,
     assert command == (RaiseFeatureLevel(NEXT_LEVEL) if raised else None)
 
 
-async def test_leases_expire_during_an_upgrade() -> None:
+async def test_due_lease_triggers_tick_during_rolling_upgrade() -> None:
     table = Table()
     table.grant(1000)
     await advance(1001)
@@ -57,8 +59,8 @@ async def test_leases_expire_during_an_upgrade() -> None:
         assert housekeeping(table)._next_command() == Tick()
 
 
-async def test_a_restored_history_is_dated_before_the_first_write(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else that write couldn't be undone by a time."""
+async def test_restored_history_gets_start_time_before_first_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the first write couldn't be undone by a rollback to a point in time."""
     table = Table()
     table.machine.timeline.start_history_at(0)
     monkeypatch.setattr(table.machine, "wall_clock", lambda: 1_000_000)
@@ -68,7 +70,7 @@ async def test_a_restored_history_is_dated_before_the_first_write(monkeypatch: p
     assert (table.machine.timeline.history_start_ms, housekeeping(table)._next_command()) == (1_000_000, None)
 
 
-async def test_a_lease_that_is_due_is_ended_whatever_failed_before() -> None:
+async def test_leader_expires_due_lease_after_failed_proposals() -> None:
     table = Table()
     table.grant(1000)
     assert housekeeping(table)._next_command() is None
@@ -85,7 +87,7 @@ async def test_a_lease_that_is_due_is_ended_whatever_failed_before() -> None:
     await asyncio.gather(running, return_exceptions=True)
 
 
-async def test_an_idle_follower_frees_compacted_history() -> None:
+async def test_idle_follower_frees_compacted_history() -> None:
     table = Table()
     for command in (encode_put(b"key", b"old"), encode_put(b"key", b"new"), encode_compact(2)):
         await table.propose(command, float("inf"))
@@ -99,7 +101,7 @@ async def test_an_idle_follower_frees_compacted_history() -> None:
     await asyncio.gather(running, return_exceptions=True)
 
 
-async def test_leases_that_are_too_many_for_one_entry_end_without_a_pause() -> None:
+async def test_mass_lease_expiry_uses_several_entries_within_one_interval() -> None:
     table = Table()
     for _ in range(2_000):
         table.grant(1000)
@@ -113,10 +115,8 @@ async def test_leases_that_are_too_many_for_one_entry_end_without_a_pause() -> N
 
 
 @pytest.mark.parametrize(("ttl_ms", "due_ms"), [(4_000, 1_000), (3_600_000, 10_000), (None, None)])
-async def test_while_there_are_leases_the_log_is_told_the_time(
-    ttl_ms: int | None, due_ms: int | None
-) -> None:
-    """An outage of all nodes forgets the time since the last entry."""
+async def test_periodic_tick_is_due_only_while_leases_exist(ttl_ms: int | None, due_ms: int | None) -> None:
+    """An outage of all nodes loses the cluster time since the last entry."""
 
     table = Table()
     if ttl_ms is None or due_ms is None:
@@ -131,22 +131,22 @@ async def test_while_there_are_leases_the_log_is_told_the_time(
 
 
 @pytest.mark.parametrize(("others_disk", "forgotten_after_ms"), [("there", 0), ("away", 30_000)])
-async def test_old_revisions_go_where_disks_are_full_but_not_for_a_restart(
+async def test_low_disk_space_trims_history_after_grace_period_if_peer_is_down(
     others_disk: str, forgotten_after_ms: int
 ) -> None:
     table = Table()
     table.apply(encode_put(b"key", b"value"))
-    looks = housekeeping(table, PeerView(NodeId("n2"), "a:1", others_disk == "there", None, None, 1.0))
-    looks.on_disk_space_measured(is_cluster_out_of_space=True)
+    housekeeper = housekeeping(table, PeerView(NodeId("n2"), "a:1", others_disk == "there", None, None, 1.0))
+    housekeeper.on_disk_space_measured(is_cluster_out_of_space=True)
     if forgotten_after_ms:
-        assert looks._next_command() is None
+        assert housekeeper._next_command() is None
         await advance(forgotten_after_ms - 1)
-        looks.on_disk_space_measured(is_cluster_out_of_space=True)
-        assert looks._next_command() is None
+        housekeeper.on_disk_space_measured(is_cluster_out_of_space=True)
+        assert housekeeper._next_command() is None
         await advance(1)
-        looks.on_disk_space_measured(is_cluster_out_of_space=True)
-    assert looks._next_command() == TrimHistory(1)
-    looks.on_disk_space_measured(is_cluster_out_of_space=False)
-    assert looks._next_command() is None
-    looks.on_disk_space_measured(is_cluster_out_of_space=True)
-    assert (looks._next_command() is None) == bool(forgotten_after_ms)
+        housekeeper.on_disk_space_measured(is_cluster_out_of_space=True)
+    assert housekeeper._next_command() == TrimHistory(1)
+    housekeeper.on_disk_space_measured(is_cluster_out_of_space=False)
+    assert housekeeper._next_command() is None
+    housekeeper.on_disk_space_measured(is_cluster_out_of_space=True)
+    assert (housekeeper._next_command() is None) == bool(forgotten_after_ms)

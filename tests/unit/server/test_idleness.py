@@ -1,4 +1,4 @@
-"""When a node tells its peers that it is idle. ``tools/mutants/idleness.py`` shows what follows from that."""
+"""Tests for when a node reports itself as idle. ``tools/mutants/idleness.py`` shows the consequences."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.server.embedded import configs
 from tests.support.state_machine.words import Words
 from tests.support.virtual_time import after
 
-# This is longer than it takes to become idle, and to report that.
+# Longer than it takes to become idle and report it.
 LONG_S = 3
 
 
@@ -34,7 +34,7 @@ async def calls_its_peer_idle(node: Node) -> bool:
     return "idle" in peer.status
 
 
-async def test_a_node_is_not_idle_while_a_read_waits_for_a_revision(tmp_path: Path) -> None:
+async def test_node_is_not_idle_while_read_waits_for_revision(tmp_path: Path) -> None:
     async with two_nodes(tmp_path) as (one, other):
         assert await calls_its_peer_idle(one)
         waiting = asyncio.ensure_future(other._started_runtime.service.wait_for_revision(100, after(60_000)))
@@ -43,6 +43,6 @@ async def test_a_node_is_not_idle_while_a_read_waits_for_a_revision(tmp_path: Pa
         assert await calls_its_peer_idle(one)
 
 
-async def test_a_node_with_a_programs_own_machine_is_never_idle(tmp_path: Path) -> None:
+async def test_node_with_custom_state_machine_does_not_report_idle(tmp_path: Path) -> None:
     async with two_nodes(tmp_path, with_machines=True) as (one, _):
         assert not await calls_its_peer_idle(one)

@@ -1,4 +1,4 @@
-"""Nodes in containers tell the host their published ports, and other containers their own."""
+"""Tests that nodes in containers advertise published URLs to the host, and internal URLs to containers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.server.embedded import configs
 from tests.support.waiting import until
 
 
-async def test_each_client_learns_urls_that_it_can_use(tmp_path: Path) -> None:
+async def test_host_header_selects_published_or_internal_member_urls(tmp_path: Path) -> None:
     first, second = (
         replace(
             config,
@@ -35,15 +35,15 @@ async def test_each_client_learns_urls_that_it_can_use(tmp_path: Path) -> None:
         await until(lambda: all(peer.status for peer in node._started_runtime.service.peers()))
         for host, urls in expected.items():
             cluster = await (await session.get("/v1/cluster", headers={"Host": host})).json()
-            assert [each["url"] for each in cluster["members"]] == urls
+            assert [member["url"] for member in cluster["members"]] == urls
             assert cluster["leader_url"] in urls
             status = await (await session.get("/v1/status", headers={"Host": host})).json()
             assert status["url"] == urls[0]
 
         # A node that is rejected runs in another container, so it is told to join at the internal URL.
-        stranger = InitialMemberMessage(NodeId("n4"), "d4", "n4:9000", (NodeId("n4"),), "", 1)
-        answer = node._started_runtime._on_bootstrap_request(encode_bootstrap_message(stranger))
-        assert internal[0].encode() in (answer or b"")
+        non_member = InitialMemberMessage(NodeId("n4"), "d4", "n4:9000", (NodeId("n4"),), "", 1)
+        response = node._started_runtime._on_bootstrap_request(encode_bootstrap_message(non_member))
+        assert internal[0].encode() in (response or b"")
 
         # A peer reports its internal URL after its hello, and clients must notice when that has arrived.
         service = node._started_runtime.service

@@ -1,4 +1,4 @@
-"""Which cluster a node belongs to: that of its data directory, a new one, or the one in ``--join``."""
+"""Tests for how a starting node picks its cluster: from its data directory, by bootstrap or by ``--join``."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ NOWHERE = "http://127.0.0.1:1"
 
 
 def config(directory: Path, **fields: Any) -> Config:
-    sound: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         "node_id": NodeId("n1"),
         "data_dir": directory,
         "listen": Address("127.0.0.1", 8001),
         "peer_listen": Address("127.0.0.1", 9001),
         "cluster": parse_cluster_members(CLUSTER),
     }
-    return Config(**{**sound, **fields})
+    return Config(**{**defaults, **fields})
 
 
 async def enter(config: Config) -> NodeIdentity:
@@ -56,27 +56,27 @@ def joiner(directory: Path, *urls: str) -> Config:
 
 @asynccontextmanager
 async def member(*answers: Any) -> AsyncIterator[tuple[str, list[str]]]:
-    """Gives ``answers`` one after the other, the last one for ever; its URL, and what it was asked."""
-    asked: list[str] = []
-    left = list(answers)
+    """Serve ``answers`` in order, repeating the last. Yield the server's URL and the requests received."""
+    requests: list[str] = []
+    remaining = list(answers)
 
     async def answer(request: web.BaseRequest) -> web.Response:
-        asked.append(f"{request.method} {request.rel_url}")
-        now = left.pop(0) if len(left) > 1 else left[0]
-        if isinstance(now, int):
-            return web.Response(status=now)
-        return web.Response(text=now) if isinstance(now, str) else web.json_response(now)
+        requests.append(f"{request.method} {request.rel_url}")
+        response = remaining.pop(0) if len(remaining) > 1 else remaining[0]
+        if isinstance(response, int):
+            return web.Response(status=response)
+        return web.Response(text=response) if isinstance(response, str) else web.json_response(response)
 
     runner = web.ServerRunner(web.Server(answer))
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()
     try:
-        yield f"http://127.0.0.1:{runner.addresses[0][1]}", asked
+        yield f"http://127.0.0.1:{runner.addresses[0][1]}", requests
     finally:
         await runner.cleanup()
 
 
-async def test_a_lone_initial_member_creates_its_cluster_once(tmp_path: Path) -> None:
+async def test_bootstrapped_node_keeps_its_identity_and_rejects_other_node_id(tmp_path: Path) -> None:
     lone = parse_cluster_members("n1=127.0.0.1:9001")
     identity = await enter(config(tmp_path, cluster=lone))
     assert len(identity.cluster_id) == 16
@@ -87,12 +87,12 @@ async def test_a_lone_initial_member_creates_its_cluster_once(tmp_path: Path) ->
         {"cluster": {}, "join": (NOWHERE,)},
     ):
         assert await enter(config(tmp_path, **options)) == identity
-    with pytest.raises(FatalNodeError, match="this data directory belongs to node 'n1'") as refused:
+    with pytest.raises(FatalNodeError, match="this data directory belongs to node 'n1'") as raised:
         await enter(config(tmp_path, node_id=NodeId("n2")))
-    assert refused.value.exit_code == 78
+    assert raised.value.exit_code == 78
 
 
-async def test_initial_members_create_a_cluster_over_their_ports_and_say_what_they_wait_for(
+async def test_bootstrap_reports_missing_member_over_http_and_completes_when_it_starts(
     tmp_path: Path,
 ) -> None:
     ports = reserve_ports(4)
@@ -103,7 +103,7 @@ async def test_initial_members_create_a_cluster_over_their_ports_and_say_what_th
     def initial_member(node: str, number: int) -> asyncio.Task[NodeIdentity]:
         directory = tmp_path / node
         directory.mkdir()
-        own = config(
+        member_config = config(
             directory,
             node_id=NodeId(node),
             cluster=cluster,
@@ -111,45 +111,47 @@ async def test_initial_members_create_a_cluster_over_their_ports_and_say_what_th
             peer_listen=cluster[NodeId(node)],
         )
         return asyncio.create_task(
-            joining.join_or_bootstrap(own, files, open_http_discovery(own), lambda _: waiting.set())
+            joining.join_or_bootstrap(
+                member_config, files, open_http_discovery(member_config), lambda _: waiting.set()
+            )
         )
 
     first = initial_member("n1", 0)
     await waiting.wait()
     url = f"http://127.0.0.1:{ports[2]}"
     async with aiohttp.ClientSession() as session:
-        async with session.get(f"{url}/readyz") as answer:
-            assert answer.status == 503
-            assert list((await answer.json())["waiting_for"]) == ["n2"]
-        async with session.get(f"{url}/v1/status") as answer:
-            assert (answer.status, (await answer.json())["cluster_id"]) == (200, "")
-        async with session.get(f"{url}/livez") as answer:
-            assert answer.status == 200
-        async with session.put(f"{url}/v1/kv/a", data=b"x") as answer:
-            problem = await answer.json(content_type=None)
-            assert (answer.status, problem["outcome"]) == (503, "not_applied")
+        async with session.get(f"{url}/readyz") as response:
+            assert response.status == 503
+            assert list((await response.json())["waiting_for"]) == ["n2"]
+        async with session.get(f"{url}/v1/status") as response:
+            assert (response.status, (await response.json())["cluster_id"]) == (200, "")
+        async with session.get(f"{url}/livez") as response:
+            assert response.status == 200
+        async with session.put(f"{url}/v1/kv/a", data=b"x") as response:
+            problem = await response.json(content_type=None)
+            assert (response.status, problem["outcome"]) == (503, "not_applied")
             assert "waiting for n2" in problem["detail"]
     async with asyncio.timeout(DEADLINE_S):
         one, two = await asyncio.gather(first, initial_member("n2", 1))
     assert one.cluster_id == two.cluster_id != ""
 
 
-async def test_a_joiner_asks_until_it_is_told(tmp_path: Path) -> None:
+async def test_joining_node_retries_until_it_gets_valid_cluster_response(tmp_path: Path) -> None:
     with capture_logs() as lines:
-        async with member(503, 503, "<html>", {**ANSWER, "members": []}, ANSWER) as (url, asked):
+        async with member(503, 503, "<html>", {**ANSWER, "members": []}, ANSWER) as (url, requests):
             identity = await enter(joiner(tmp_path, NOWHERE, url))
     assert (identity.cluster_id, identity.node_id, identity.contacts) == (CLUSTER_ID, "n4", {"n1": "a:1"})
-    assert asked == ["GET /v1/cluster"] * 5
+    assert requests == ["GET /v1/cluster"] * 5
     reasons = [
         line["reason"] for line in lines if line["event"] == "Can't reach the cluster to join, retrying"
     ]
-    assert len(reasons) == 4  # nobody there; 503, once; no JSON; nobody
+    assert len(reasons) == 4  # unreachable; 503 (logged once); not JSON; no members
     assert reasons[1] == "answered HTTP 503"
     assert await enter(joiner(tmp_path, NOWHERE)) == identity
 
 
 @pytest.mark.parametrize(("entries", "follows"), [(0, True), (1, False)])
-async def test_a_node_that_adds_itself_follows_until_it_has_had_an_entry(
+async def test_self_adding_node_switches_cluster_only_while_its_log_is_empty(
     tmp_path: Path, entries: int, follows: bool
 ) -> None:
     async with member(ANSWER, {**ANSWER, "cluster_id": "f" * 16}) as (url, _):
@@ -162,7 +164,7 @@ async def test_a_node_that_adds_itself_follows_until_it_has_had_an_entry(
         assert (await enter(adding) != first) == follows
 
 
-async def test_a_node_that_was_never_added_follows_a_corrected_list(tmp_path: Path) -> None:
+async def test_joining_node_adopts_new_join_target_until_it_has_raft_state(tmp_path: Path) -> None:
     files = OsFileSystem()
     async with member(ANSWER) as (url, _):
         first = await enter(joiner(tmp_path, url))
@@ -178,9 +180,9 @@ async def test_a_node_that_was_never_added_follows_a_corrected_list(tmp_path: Pa
         wal, _ = open_wal(files, tmp_path, cluster_id=other.cluster_id, node_id=other.node_id)
         wal.append_and_sync([StorageWrite(HardState(Term(1), None), ())])
         wal.close()
-    async with member(ANSWER) as (url, asked):
+    async with member(ANSWER) as (url, requests):
         assert await enter(joiner(tmp_path, url)) == other
-        assert asked == [], "it has voted, or could have"
+        assert requests == [], "it has voted, or could have"
 
 
 @pytest.mark.parametrize(
@@ -197,6 +199,6 @@ async def test_a_node_that_was_never_added_follows_a_corrected_list(tmp_path: Pa
         b'{"cluster_id": 5, "members": [{"node": "n1", "peer_address": "a:1"}]}',
     ],
 )
-def test_what_is_no_answer(raw: bytes) -> None:
+def test_malformed_cluster_response_raises_value_error(raw: bytes) -> None:
     with pytest.raises(ValueError, match=r"."):
         parse_cluster_response(raw)

@@ -1,4 +1,4 @@
-"""The common feature level is the lowest of all members. Members that report none count as the oldest."""
+"""Tests for the common feature level of the members, and for the version report."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def _later_release(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(housekeeping, "FEATURE_LEVEL", 3)
 
 
-def test_the_least_counts() -> None:
+def test_common_feature_level_is_minimum_across_members() -> None:
     peers = [view(N2, {"supported_level": 2}), view(N3, {"supported_level": 4})]
     assert common_feature_level([N2, N3], peers) == 2
     assert common_feature_level([N3], peers) == 3
@@ -33,10 +33,10 @@ def test_the_least_counts() -> None:
 
 
 @pytest.mark.parametrize("status", [None, {}, {"supported_level": "3"}, {"supported_level": True}])
-def test_who_does_not_say_is_of_the_oldest_release(status: dict[str, Any] | None) -> None:
+def test_member_without_valid_level_report_counts_as_oldest_level(status: dict[str, Any] | None) -> None:
     assert common_feature_level([N2], [view(N2, status)]) == kv_levels.OLDEST_LEVEL
     assert common_feature_level([N2], []) == kv_levels.OLDEST_LEVEL
 
 
-def test_own_report() -> None:
+def test_version_report_has_version_protocol_and_supported_level() -> None:
     assert build_version_report().keys() == {"version", "protocol", "supported_level"}

@@ -1,4 +1,4 @@
-"""A log whose entries aren't committed is stuck. A busy or idle one isn't."""
+"""Tests for detecting a stuck log, whose entries aren't being committed."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def monitored_leader() -> tuple[Cluster, Server, StuckLogMonitor]:
 
 
 def stuck_checks(cluster: Cluster, monitor: StuckLogMonitor, checks: int) -> int:
-    """Let so many intervals pass. Returns after how many of them the log was stuck."""
+    """Run ``checks`` checks, one per interval, and return how many found the log stuck."""
     stuck = 0
     for _ in range(checks):
         cluster.advance(INTERVAL_S * 1000, step_ms=25)
@@ -40,7 +40,7 @@ def stuck_checks(cluster: Cluster, monitor: StuckLogMonitor, checks: int) -> int
     return stuck
 
 
-def test_it_is_stuck_after_five_seconds_and_until_an_entry_is_applied() -> None:
+def test_log_is_stuck_after_five_seconds_without_commit_until_next_apply() -> None:
     cluster, leader, monitor = monitored_leader()
     cluster.drop = {AppendEntries}
     assert stuck_checks(cluster, monitor, 30) == 0, "nothing waits"
@@ -52,7 +52,7 @@ def test_it_is_stuck_after_five_seconds_and_until_an_entry_is_applied() -> None:
     assert not monitor.is_stuck
 
 
-def test_slow_progress_is_progress() -> None:
+def test_slowly_committing_log_is_not_reported_as_stuck() -> None:
     """Entries wait at every check, each for four seconds."""
     cluster, leader, monitor = monitored_leader()
     for number in range(4):
@@ -63,20 +63,25 @@ def test_slow_progress_is_progress() -> None:
         cluster.advance(500)
 
 
-def test_a_follower_believes_only_its_leader_in_this_term() -> None:
+def test_follower_trusts_stuck_report_only_from_leader_in_current_term() -> None:
     cluster = Cluster()
-    leader, (follower, other) = cluster.elect(), cluster.followers
+    leader = cluster.elect()
+    follower, other = cluster.followers
     term = follower.replica.node.current_term
     view = SimpleNamespace()
     network = SimpleNamespace(get_peer_views=lambda: [view])
     monitor = StuckLogMonitor(cast(Any, SimpleNamespace(replica=follower.replica, network=network)))
-    for sender, of_term, is_stuck in ((leader, term, True), (leader, term - 1, False), (other, term, False)):
+    for sender, reported_term, is_stuck in (
+        (leader, term, True),
+        (leader, term - 1, False),
+        (other, term, False),
+    ):
         view.node = sender.name
-        view.status = {"log_stuck": True, "term": of_term}
+        view.status = {"log_stuck": True, "term": reported_term}
         assert monitor.is_stuck is is_stuck
 
 
-async def test_no_node_is_ready_while_the_log_is_stuck(
+async def test_readyz_returns_503_on_all_nodes_while_log_is_stuck(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The followers don't even get the entry."""
@@ -84,7 +89,7 @@ async def test_no_node_is_ready_while_the_log_is_stuck(
     lost = list[type]()
 
     def send_some(network: PeerNetwork, envelopes: Sequence[Envelope]) -> None:
-        send(network, [each for each in envelopes if type(each.message) not in lost])
+        send(network, [envelope for envelope in envelopes if type(envelope.message) not in lost])
 
     monkeypatch.setattr(PeerNetwork, "send", send_some)
     members = configs(tmp_path, 3)

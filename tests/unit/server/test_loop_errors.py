@@ -1,4 +1,4 @@
-"""Which errors of its event loop a node logs. The contexts are those of uvloop 0.24.0."""
+"""Tests for which event loop errors a node logs. The contexts are those of uvloop 0.24.0."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ def is_logged(message: str, exception: Exception, **context: Any) -> bool:
     return bool(logged)
 
 
-def test_only_a_write_to_a_closed_tls_connection_is_no_error() -> None:
+def test_tls_protocol_error_is_suppressed_only_for_closed_transport() -> None:
     closed = RuntimeError("unable to perform operation on <TCPTransport closed=True>; the handler is closed")
     assert not is_logged("Fatal error on SSL protocol", closed)
     assert is_logged("Fatal error on SSL protocol", RuntimeError("another one"))
     assert is_logged("Task exception was never retrieved", closed)
 
 
-async def test_only_a_reset_that_no_task_has_missed_is_no_error() -> None:
+async def test_unretrieved_connection_reset_is_suppressed_for_futures_but_not_tasks() -> None:
     message = "Future exception was never retrieved"
     assert not is_logged(message, ConnectionResetError(), future=asyncio.Future())
     assert is_logged(message, ConnectionResetError(), future=asyncio.current_task())

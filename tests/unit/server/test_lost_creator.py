@@ -1,4 +1,4 @@
-"""A creator that loses its disk while it creates the cluster must not create a second one."""
+"""Tests that a creator that loses its disk during bootstrap can't create a second cluster."""
 
 from __future__ import annotations
 
@@ -13,33 +13,33 @@ from tests.support.server.bootstrap import machines
 from tests.support.virtual_time import advance
 
 
-async def test_who_was_told_of_the_cluster_does_not_call_itself_empty_any_more() -> None:
-    """Else a creator that loses its disk right then would create a second cluster."""
+async def test_member_ignores_bootstrap_requests_while_storing_initial_state() -> None:
+    """Otherwise a creator that loses its disk right then would create a second cluster."""
     n1, n2, n3 = machines()
-    for each in (n1, n2, n3):
-        each.start()
-    answers: list[bytes | None] = []
+    for host in (n1, n2, n3):
+        host.start()
+    responses: list[bytes | None] = []
 
-    def ask() -> None:
+    def send_request() -> None:
         assert n2.bootstrap is not None
-        answers.append(
+        responses.append(
             n2.bootstrap.handle_bootstrap_request(
                 encode_bootstrap_message(build_local_member_info(n1.config, n1.identity))
             )
         )
 
-    n2.begins = ask
+    n2.begins = send_request
     await advance(100)
     assert n2.identity.cluster_id
-    assert answers == [None]
+    assert responses == [None]
 
 
-async def test_a_beginning_from_before_the_creator_lost_its_disk_comes_too_late(
+async def test_initial_state_sent_before_creator_lost_its_disk_is_ignored(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     n1, n2, n3 = machines()
     n2.start()
-    initial_members = [build_local_member_info(each.config, each.identity) for each in (n1, n2, n3)]
+    initial_members = [build_local_member_info(host.config, host.identity) for host in (n1, n2, n3)]
     late = encode_bootstrap_message(build_initial_cluster_state(initial_members, "1" * 16, ()))
     n1.lose_disk()
     assert n2.bootstrap is not None

@@ -1,4 +1,4 @@
-"""Bugs in a custom state machine are reported with their traceback, and lose no data."""
+"""Tests that bugs in a custom state machine are reported with their traceback, and lose no data."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def test_apply_error_is_printed_and_chained_live_and_in_replay(
     assert await words_after_restart(config) == ["one"]
 
 
-async def test_text_snapshot_fails_start_before_cluster_exists(
+async def test_snapshot_returning_str_fails_startup_before_bootstrap(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine: Any = Words()
@@ -93,7 +93,7 @@ async def test_snapshot_error_stops_node_and_keeps_log(
 
 
 @pytest.mark.parametrize("error", [ValueError("bug"), OSError("bug")])
-async def test_restore_error_at_startup_is_not_corruption(
+async def test_restore_error_at_startup_is_not_treated_as_corruption(
     tmp_path: Path, error: Exception, caplog: pytest.LogCaptureFixture
 ) -> None:
     (config,) = configs(tmp_path, 1)

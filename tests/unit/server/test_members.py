@@ -1,4 +1,4 @@
-"""How a node reacts to membership changes: its connections, its own address, and its removal."""
+"""Tests for ``MembershipMonitor``: peer connections, registration, removal and the member list."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def listed(*nodes: NodeId) -> dict[NodeId, str]:
 
 
 class Process:
-    """n1's ``MembershipMonitor`` among fakes that remember what they were told."""
+    """n1's ``MembershipMonitor``, with a fake driver and network that record their calls."""
 
     def __init__(
         self,
@@ -120,8 +120,9 @@ class Process:
         self.ended += 1
 
     def turn(self, membership: Membership, since: int) -> None:
-        """A turn in which ``membership`` came into force."""
-        self.node.membership, self.node.membership_index = membership, Index(since)
+        """Simulate a turn in which ``membership`` takes effect."""
+        self.node.membership = membership
+        self.node.membership_index = Index(since)
         self.node.can_campaign = N1 in membership.all_voters
         self.members.handle_membership_change(SimpleNamespace(membership=membership))  # type: ignore[arg-type]
 
@@ -131,7 +132,7 @@ class Process:
             await advance(250)
 
 
-async def test_links_follow_the_membership_in_force() -> None:
+async def test_peer_connections_follow_current_membership() -> None:
     process = Process(THREE)
     process.members.start()
     process.members.handle_membership_change(SimpleNamespace(membership=None))  # type: ignore[arg-type]
@@ -139,40 +140,40 @@ async def test_links_follow_the_membership_in_force() -> None:
     assert process.linked == [(listed(N2, N3), "a:1"), ({N2: "b:9"}, "a:1")]
 
 
-async def test_one_that_was_away_learns_from_others_whose_disk_was_replaced() -> None:
-    """Else it would reject the new one for ever, which may lead."""
-    runs = ((N2, Incarnation("disk2", 4, START)), (N3, Incarnation("disk3", 4, START)))
-    process = Process(replace(THREE, incarnations=runs))
+async def test_lagging_node_learns_replaced_data_directory_from_peer_status() -> None:
+    """Otherwise it would permanently reject the replacement, which may be the leader."""
+    incarnations = ((N2, Incarnation("disk2", 4, START)), (N3, Incarnation("disk3", 4, START)))
+    process = Process(replace(THREE, incarnations=incarnations))
     process.members.start()
     for index, directories in ((0, {N3: "new"}), (7, {N2: "disk2", N3: 7}), (7, {N2: "disk2", N3: "new"})):
-        assert process.runs == dict(runs)
+        assert process.runs == dict(incarnations)
         process.statuses[N2] = {"members_index": index, "members": [], "directories": directories}
         process.members.reconcile()
-    assert process.runs == {N2: runs[0][1], N3: Incarnation("new", 0, "")}
+    assert process.runs == {N2: incarnations[0][1], N3: Incarnation("new", 0, "")}
     process.turn(THREE, 7)
     process.members.reconcile()
     assert process.runs == {}
 
 
-async def test_one_that_counts_no_votes_hears_whoever_leads() -> None:
-    """A new member's log begins with lists from long ago, and all the others may have been replaced since."""
-    runs = ((N2, Incarnation("disk2", 4, START)), (N3, Incarnation("disk3", 4, START)))
-    process = Process(replace(WITHOUT_ME, incarnations=runs))
+async def test_peer_incarnations_are_enforced_only_once_node_is_voter() -> None:
+    """A new member's log starts with old memberships, whose members may all have been replaced since."""
+    incarnations = ((N2, Incarnation("disk2", 4, START)), (N3, Incarnation("disk3", 4, START)))
+    process = Process(replace(WITHOUT_ME, incarnations=incarnations))
     process.members.start()
     assert process.runs == {}
-    process.turn(replace(THREE, incarnations=runs), 7)
-    assert process.runs == dict(runs)
+    process.turn(replace(THREE, incarnations=incarnations), 7)
+    assert process.runs == dict(incarnations)
 
 
-def test_learners_are_not_reported_as_replaced() -> None:
-    """One that is behind might vote for whoever was away, who would take it for the voter that had its id."""
-    runs = ((N1, RUN), (N2, Incarnation("disk2", 4, START)))
-    membership = Membership((N1,), learners=(Learner(N2, True),), incarnations=runs)
+def test_membership_report_omits_data_directories_of_learners() -> None:
+    """A lagging learner might vote for a stale node, which would mistake it for the voter that had its ID."""
+    incarnations = ((N1, RUN), (N2, Incarnation("disk2", 4, START)))
+    membership = Membership((N1,), learners=(Learner(N2, True),), incarnations=incarnations)
     node: Any = SimpleNamespace(committed_membership=(Index(7), membership))
     assert build_membership_report(node)["directories"] == {N1: DISK}
 
 
-async def test_one_that_joins_looks_where_it_was_told() -> None:
+async def test_joining_node_connects_to_contacts_and_logs_member_add_command() -> None:
     process = Process(NO_MEMBERS)
     with capture_logs() as lines:
         process.members.start()
@@ -181,11 +182,11 @@ async def test_one_that_joins_looks_where_it_was_told() -> None:
     assert not process.members.is_member
 
 
-async def test_a_removed_node_ends_once_that_is_applied_and_nothing_follows() -> None:
+async def test_removed_node_exits_once_after_removal_is_applied_and_log_is_quiet() -> None:
     process = Process(THREE)
     process.members.start()
     process.turn(WITHOUT_ME, 7)
-    await process.look_for(3)  # in force, but not applied: it may be cut again
+    await process.look_for(3)  # in effect, but not applied: the entry may still be truncated
     assert (process.refusing, process.ended) == (None, 0)
     process.replica.last_applied = Index(7)
     process.members.reconcile()
@@ -199,11 +200,11 @@ async def test_a_removed_node_ends_once_that_is_applied_and_nothing_follows() ->
     assert process.ended == 1
 
 
-async def test_one_that_comes_by_its_removal_while_catching_up_goes_on() -> None:
+async def test_node_replaying_its_old_removal_while_catching_up_keeps_running() -> None:
     process = Process(THREE)
     process.members.start()
     process.turn(WITHOUT_ME, 7)
-    for applied in range(7, 27):  # there is more all the time
+    for applied in range(7, 27):  # entries keep arriving
         process.replica.last_applied = Index(applied)
         await process.look_for(0.25)
     assert process.ended == 0
@@ -212,16 +213,16 @@ async def test_one_that_comes_by_its_removal_while_catching_up_goes_on() -> None
     assert (process.refusing, process.ended) == (None, 0)
 
 
-async def test_one_that_is_to_be_added_does_not_end() -> None:
+async def test_joining_node_keeps_running_when_old_membership_omits_it() -> None:
     process = Process(NO_MEMBERS)
     process.members.start()
-    process.turn(WITHOUT_ME, 7)  # of the log that it is sent, before it was added
+    process.turn(WITHOUT_ME, 7)  # an entry from before this node was added
     process.replica.last_applied = Index(7)
     await process.look_for(3)
     assert (process.refusing, process.ended) == (None, 0)
 
 
-async def test_one_that_joined_and_was_removed_ends_after_a_restart_too() -> None:
+async def test_removed_node_also_exits_after_restart() -> None:
     log = Log()
     for index, membership in ((1, THREE), (2, WITHOUT_ME)):
         log.append(Entry(Index(index), Term(1), EntryKind.CONFIG, 0, encode_membership(membership)))
@@ -231,12 +232,12 @@ async def test_one_that_joined_and_was_removed_ends_after_a_restart_too() -> Non
     assert process.ended == 1
 
 
-async def test_each_start_is_registered_with_where_it_is() -> None:
+async def test_incarnation_and_address_registration_is_retried_until_in_membership() -> None:
     process = Process(THREE, at="new:1")
     process.members.start()
     process.node.leader = None
     await process.look_for(1)
-    assert process.asked == []  # there is nobody to ask
+    assert process.asked == []  # there is no leader
     process.node.leader = N2
     process.move_error = ChangeRefused("another membership change is in progress")
     with capture_logs() as lines:
@@ -256,7 +257,7 @@ async def test_each_start_is_registered_with_where_it_is() -> None:
     await process.members.stop()
 
 
-async def test_one_that_does_not_say_where_it_is_stays_where_it_is_listed() -> None:
+async def test_node_without_advertised_address_registers_its_listed_address() -> None:
     process = Process(THREE, at="")
     process.members.start()
     process.members.reconcile()
@@ -265,17 +266,17 @@ async def test_one_that_does_not_say_where_it_is_stays_where_it_is_listed() -> N
     await process.members.stop()
 
 
-async def test_a_dead_member_does_not_seem_to_have_lost_its_log() -> None:
+async def test_member_list_shows_last_reported_index_for_disconnected_member() -> None:
     process = Process(THREE)
     process.node.role = Leader.__new__(Leader)
     process.node.role.progress = {node: Progress(Index(10), last_contact_at_ms=0.0) for node in (N2, N3)}
     view = process.members.build_member_list(
         {"last_index": 9}, [PeerView(N2, "b:2", False, None, {"last_index": 8}, 9e3)]
     )
-    assert [each["match_index"] for each in view["members"]] == [9, 8, None]
+    assert [member["match_index"] for member in view["members"]] == [9, 8, None]
 
 
-async def test_what_there_is_to_tell() -> None:
+async def test_member_list_reports_address_role_lag_and_health() -> None:
     membership = Membership((N1, N2), (N1, N3), (Learner(NodeId("n4"), True, N2),), ((N1, "a:1"),))
     process = Process(membership)
     process.node.commit_index = Index(9)
@@ -287,8 +288,15 @@ async def test_what_there_is_to_tell() -> None:
     ]
     view = process.members.build_member_list({"last_index": 9}, peers)
     rows = [
-        (each["id"], each["address"], each["role"], each["match_index"], each["lag"], each["healthy"])
-        for each in view["members"]
+        (
+            member["id"],
+            member["address"],
+            member["role"],
+            member["match_index"],
+            member["lag"],
+            member["healthy"],
+        )
+        for member in view["members"]
     ]
     assert rows == [
         ("n1", "a:1", "leader", 9, 0, True),
@@ -300,23 +308,23 @@ async def test_what_there_is_to_tell() -> None:
     assert (view["joint"], view["committed"], view["leader"]) == (True, True, "n1")
 
 
-async def test_a_snapshot_says_who_the_members_are(tmp_path: Path) -> None:
-    """The entries that said it are gone from the log."""
+async def test_membership_is_restored_from_snapshot_after_restart(tmp_path: Path) -> None:
+    """The membership entries have been compacted out of the log."""
     async with lone(tmp_path) as node:
         await node.driver.change_members(
             AddLearner(N2, "b:2", promote=False), force=False, deadline=after(5000)
         )
         await node.fill(1, 20)
-        taken = await node.snapshots.take_snapshot()
+        snapshot = await node.snapshots.take_snapshot()
         membership = node.replica.node.membership
         assert membership.get_learner(N2) == Learner(N2)
-        assert taken.meta.index > node.replica.node.membership_index
+        assert snapshot.meta.index > node.replica.node.membership_index
     async with lone(tmp_path) as node:
-        assert node.replica.node.log.boundary.index == taken.meta.index
+        assert node.replica.node.log.boundary.index == snapshot.meta.index
         assert node.replica.node.membership == membership
 
 
-async def test_an_empty_node_under_a_member_s_id_says_how_it_is_let_in() -> None:
+async def test_empty_node_with_data_dir_conflict_logs_remove_and_add_commands() -> None:
     process = Process(NO_MEMBERS)
     with capture_logs() as lines:
         await process.look_for(1)
@@ -326,7 +334,7 @@ async def test_an_empty_node_under_a_member_s_id_says_how_it_is_let_in() -> None
     assert [line["run"] for line in lines] == ["raftkv member remove n1; raftkv member add n1 a:1"]
 
 
-async def test_a_node_that_adds_itself_advises_no_commands() -> None:
+async def test_self_adding_node_logs_no_member_commands() -> None:
     process = Process(NO_MEMBERS, add_self=True)
     process.rejecting[N2] = (CloseCode.DATA_DIR_CONFLICT, "another data directory is registered for it")
     with capture_logs() as lines:

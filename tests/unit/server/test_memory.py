@@ -1,4 +1,4 @@
-"""How a node finds its memory, and keeps the store, its history and the log within it."""
+"""Tests for detecting a node's memory limit, and keeping the store, history and log within it."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ V1 = "40 36 0:36 {} /cg/memory rw - cgroup cgroup rw,memory"
     ],
     ids=["container", "unlimited", "parent", "throttled", "version 1", "container of version 1"],
 )
-def test_limits_of_control_groups(
+def test_lowest_cgroup_v1_or_v2_memory_limit_is_detected(
     tmp_path: Path, groups: str, mounts: str, files: dict[str, str], found: int | None
 ) -> None:
     texts = {"proc/self/cgroup": groups, "proc/self/mountinfo": f"1 0 8:1 / / rw - ext4 sda rw\n{mounts}"}
@@ -70,27 +70,29 @@ def test_limits_of_control_groups(
     )
 
 
-def test_limits_of_the_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_limits_are_derived_from_ulimits_and_machine_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (1000 * MIB, resource.RLIM_INFINITY))
-    found = {source: size for size, source in memory.detect_memory_limits(tmp_path)}
-    assert found.pop("machine") > 0
-    assert found == {"ulimit -d": 936 * MIB, "ulimit -v": 250 * MIB}
+    limits = {source: size for size, source in memory.detect_memory_limits(tmp_path)}
+    assert limits.pop("machine") > 0
+    assert limits == {"ulimit -d": 936 * MIB, "ulimit -v": 250 * MIB}
 
 
-def test_a_small_node_buffers_less(tmp_path: Path) -> None:
+def test_api_buffer_limit_scales_with_node_memory(tmp_path: Path) -> None:
     sizes = [build_api_limits(config_of(tmp_path), mib * MIB).max_buffer_bytes for mib in (100, 576, 9000)]
     assert sizes == [6 * MIB, 20 * MIB, 256 * MIB]
 
 
 @pytest.mark.parametrize("ttl_ms", [0, 60_000])
-def test_tiny_keys_take_no_more_memory_than_is_counted(ttl_ms: int) -> None:
+def test_memory_estimate_for_tiny_keys_is_between_one_and_two_times_actual(ttl_ms: int) -> None:
     driven = Driven()
     store = driven.machine.store
     leases = driven.machine.leases
     tracemalloc.start()
     try:
         for first in range(0, 3_000, 100):
-            puts = [encode_put(b"%d" % each, b"", ttl_ms=ttl_ms) for each in range(first, first + 100)]
+            puts = [encode_put(b"%d" % number, b"", ttl_ms=ttl_ms) for number in range(first, first + 100)]
             driven.do(encode_batch_of(puts))
         for command in (encode_compact(store.revision), *[encode_tick()] * 5):
             driven.do(command)
@@ -107,7 +109,7 @@ def test_tiny_keys_take_no_more_memory_than_is_counted(ttl_ms: int) -> None:
     )
 
 
-def test_a_restored_store_shares_its_rows_with_the_history() -> None:
+def test_restored_store_shares_row_objects_with_history() -> None:
     driven = Driven()
     machine = KvMachine()
     driven.do(encode_put(b"k", b"value"))
@@ -129,13 +131,15 @@ def monitor_of(node: Lone, memory_bytes: int, *peers: PeerView) -> MemoryMonitor
 @pytest.mark.parametrize(
     ("quota_bytes", "wanted"), [(0, Quota(MIB, "n1", KEY_OVERHEAD_BYTES)), (77, Quota(77))]
 )
-async def test_the_option_overrides_the_default(tmp_path: Path, quota_bytes: int, wanted: Quota) -> None:
+async def test_quota_option_overrides_memory_based_default(
+    tmp_path: Path, quota_bytes: int, wanted: Quota
+) -> None:
     async with lone(tmp_path, quota_bytes=quota_bytes) as node:
         await node.put("k")
         assert monitor_of(node, 16 * MIB).quota == wanted
 
 
-async def test_the_history_keeps_to_its_part(tmp_path: Path) -> None:
+async def test_history_is_trimmed_to_its_memory_share(tmp_path: Path) -> None:
     async with lone(tmp_path) as node:
         await node.fill(1, 10, 300_000)
         housekeeping = LeaderHousekeeper(node.core)
@@ -149,7 +153,7 @@ async def test_the_history_keeps_to_its_part(tmp_path: Path) -> None:
         assert len(history) == 3  # a MiB
 
 
-async def test_a_full_log_is_reported_until_the_snapshot_is_done(tmp_path: Path) -> None:
+async def test_full_log_is_reported_until_snapshot_completes(tmp_path: Path) -> None:
     async with lone(tmp_path) as node:
         node.worker.pause()
         monitor = monitor_of(node, 24 * MIB)  # a MiB for the log
@@ -171,7 +175,9 @@ async def test_a_full_log_is_reported_until_the_snapshot_is_done(tmp_path: Path)
 @pytest.mark.parametrize(
     ("connected", "age_ms", "waits"), [(True, 0, True), (False, 0, False), (True, 9e3, False)]
 )
-async def test_the_full_log_of_a_peer(tmp_path: Path, connected: bool, age_ms: float, waits: bool) -> None:
+async def test_quota_waits_for_peer_with_full_log_only_if_peer_is_live(
+    tmp_path: Path, connected: bool, age_ms: float, waits: bool
+) -> None:
     async with lone(tmp_path, cluster=parse_cluster_members("n1=127.0.0.1:2,n2=127.0.0.1:3")) as node:
         peer = PeerView(NodeId("n2"), "a:1", connected, None, {"log_at_limit": True}, age_ms)
         assert bool(monitor_of(node, 0, peer).quota.blocking_members_text) == waits
@@ -210,7 +216,7 @@ NEEDED = "needed for a majority"
         (JOINT, "room room room full full", {"n4": NEEDED, "n5": NEEDED}),
     ],
 )
-def test_which_members_the_writes_wait_for(
+def test_full_log_blocks_writes_only_on_leader_or_member_needed_for_quorum(
     membership: Membership, states: str, awaited: dict[str, str]
 ) -> None:
     numbered = enumerate(states.split(), start=1)
@@ -218,7 +224,7 @@ def test_which_members_the_writes_wait_for(
     assert members_blocking_writes(membership, NodeId("n1"), reports, Index(7)) == awaited
 
 
-async def test_writes_wait_while_a_log_is_full() -> None:
+async def test_full_log_blocks_puts_but_not_deletes() -> None:
     database = FakeService(quota_bytes=1000).database
     database.quota.blocking_members_text = "n1 (the leader)"
     with pytest.raises(Overloaded, match=r"faster than n1 \(the leader\) can take snapshots"):

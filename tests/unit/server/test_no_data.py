@@ -1,4 +1,4 @@
-"""A node without the cluster's data doesn't pretend to know the members."""
+"""Tests for a node that doesn't have the cluster's data yet."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftkv import AsyncClient, Node
 from tests.support.server.embedded import configs
 
 
-async def test_it_sends_clients_to_another_node(tmp_path: Path) -> None:
+async def test_empty_node_returns_503_for_member_list_and_client_fails_over(tmp_path: Path) -> None:
     first, second, third = configs(tmp_path, 3)
     async with Node(second) as member, Node(third):
         async with Node(first) as node:
@@ -28,4 +28,4 @@ async def test_it_sends_clients_to_another_node(tmp_path: Path) -> None:
                 async with session.post("/v3/cluster/member/list", json={}) as response:
                     assert response.status == 503
             async with AsyncClient([empty.url, member.url], learn=False) as client:
-                assert [each.id for each in (await client.members()).members] == ["n1", "n2", "n3"]
+                assert [listed.id for listed in (await client.members()).members] == ["n1", "n2", "n3"]

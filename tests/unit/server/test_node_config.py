@@ -1,4 +1,4 @@
-"""``node_config`` converts strings to the types of ``Config``."""
+"""Tests that ``node_config`` converts strings to the types of ``Config``."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from raftkv.config import Address
         ("audit_log", "audit.log", Path("audit.log")),
     ],
 )
-def test_string_option_is_parsed(name: str, text: str, expected: object) -> None:
+def test_string_option_is_converted_to_config_field_type(name: str, text: str, expected: object) -> None:
     options: dict[str, Any] = {"join": "http://a:1", name: text}
     config = node_config("n2", "unused", listen="127.0.0.1:1", peer_listen="127.0.0.1:2", **options)
     assert getattr(config, name) == expected

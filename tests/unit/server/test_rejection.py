@@ -1,4 +1,4 @@
-"""When a node must stop because the majority rejects it, or because of its own data. In virtual time."""
+"""Tests for ``NodeRejectionMonitor``, which stops a node that was removed or that a majority rejects."""
 
 from __future__ import annotations
 
@@ -28,8 +28,10 @@ WRONG_DATA = (CloseCode.DATA_DIR_CONFLICT, "older copy")
 
 class Process:
     def __init__(self, *voters: str, node: ConsensusNode | None = None) -> None:
-        runs = tuple((NodeId(voter), Incarnation(f"disk of {voter}", 1, "x")) for voter in sorted(voters))
-        membership = Membership(Membership.from_voters(*voters).voters, incarnations=runs)
+        incarnations = tuple(
+            (NodeId(voter), Incarnation(f"disk of {voter}", 1, "x")) for voter in sorted(voters)
+        )
+        membership = Membership(Membership.from_voters(*voters).voters, incarnations=incarnations)
         self.node: Any = node or SimpleNamespace(
             node_id=N1, membership=membership, join_index=5, leader=None, role=Follower(None, 0.0)
         )
@@ -56,7 +58,7 @@ class Process:
             await advance(250)
 
 
-async def test_one_of_three_can_t_end_a_node_and_two_can() -> None:
+async def test_node_stops_only_when_majority_rejects_its_data_directory() -> None:
     process = Process("n1", "n2", "n3")
     process.rejecting[N2] = WRONG_DATA
     await process.look_for(60)
@@ -68,7 +70,7 @@ async def test_one_of_three_can_t_end_a_node_and_two_can() -> None:
     assert "raftkv member replace n1" in str(failure)
 
 
-async def test_nodes_of_another_cluster_and_no_members_can_t_end_a_node() -> None:
+async def test_rejections_from_other_cluster_or_non_member_do_not_stop_node() -> None:
     process = Process("n1", "n2", "n3")
     process.rejecting = {
         N2: (CloseCode.WRONG_CLUSTER, "of cluster c2"),
@@ -79,7 +81,7 @@ async def test_nodes_of_another_cluster_and_no_members_can_t_end_a_node() -> Non
     assert process.failures == []
 
 
-async def test_a_later_committed_list_without_it_is_evidence() -> None:
+async def test_node_is_removed_only_if_leaderless_and_newest_peer_membership_omits_it() -> None:
     process = Process("n1", "n2", "n3")
     process.statuses[N2] = {"members_index": 5, "members": ["n2", "n3"]}  # not later
     await process.look_for(10)
@@ -90,7 +92,7 @@ async def test_a_later_committed_list_without_it_is_evidence() -> None:
     await process.look_for(10)  # it was added again, and n2 is behind
     del process.statuses[N3]
     await process.look_for(2)
-    process.node.leader = N2  # it was added again, and is led
+    process.node.leader = N2  # it was added again, and has a leader
     await process.look_for(10)
     assert process.removed == 0
     process.node.leader = None
@@ -113,7 +115,7 @@ NAMESAKE = Membership(WITH.voters, incarnations=((N1, Incarnation("lost", 1, "x"
         pytest.param([WITHOUT], 0, id="nothing about it"),
     ],
 )
-async def test_a_removal_is_noticed_whatever_the_log_ends_with(
+async def test_peer_reported_removal_counts_only_if_node_joined_before_it(
     memberships: list[Membership], removed: int
 ) -> None:
     entries = [
@@ -130,18 +132,19 @@ async def test_a_removal_is_noticed_whatever_the_log_ends_with(
     assert process.removed == removed
 
 
-async def test_what_followers_acknowledged_is_remembered_by_their_directories() -> None:
+async def test_acknowledged_index_survives_step_down_and_resets_for_new_data_directory() -> None:
     process = Process("n1", "n2", "n3")
     progress = {
         N2: Progress(Index(1), last_contact_at_ms=0.0),
         N3: Progress(Index(1), last_contact_at_ms=0.0),
     }
-    progress[N2].match_index, progress[N3].match_index = Index(30), Index(10)
+    progress[N2].match_index = Index(30)
+    progress[N3].match_index = Index(10)
     process.node.role = Leader(progress, Index(1), 0.0, 0.0, LeaderClusterClock(0.0, 0.0))
     process.node.commit_index = Index(20)
     process.standing.check()
-    process.node.role = Follower(None, 0.0)  # it leads no more, and knows it still
+    process.node.role = Follower(None, 0.0)  # step down
     assert (process.standing.acknowledged_index(N2), process.standing.acknowledged_index(N3)) == (20, 10)
-    runs = ((N2, Incarnation("new disk", 1, "x")),)
-    process.node.membership = Membership(process.node.membership.voters, incarnations=runs)
+    incarnations = ((N2, Incarnation("new disk", 1, "x")),)
+    process.node.membership = Membership(process.node.membership.voters, incarnations=incarnations)
     assert process.standing.acknowledged_index(N2) == 0

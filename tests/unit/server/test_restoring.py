@@ -1,4 +1,4 @@
-"""Nodes that restore a backup by themselves, and nodes that have both ``--cluster`` and ``--join``."""
+"""Tests for restoring a backup at startup, and for nodes with both ``--cluster`` and ``--join``."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ from tests.support.waiting import until
 
 
 class GrowingBackup:
-    """Stands in for a continuous backup. The moment "N" has N keys, and each age or end is a later one."""
+    """A fake continuous backup.
+
+    Point in time "N" has N keys. Each request for an age or for the end resolves to a later point.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.reads = 0
@@ -95,7 +98,7 @@ async def members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         await node.stop()
 
 
-async def test_a_rolling_restart_restores_once_and_keeps_the_old_data(members: Members) -> None:
+async def test_rolling_restart_restores_once_and_sets_old_data_aside(members: Members) -> None:
     await members.restart(0, 1, 2)
     await members.put("old")
     (old_id,) = members.cluster_ids()
@@ -120,7 +123,9 @@ async def test_a_rolling_restart_restores_once_and_keeps_the_old_data(members: M
     assert members.cluster_ids() == {new_id}
 
 
-async def test_members_agree_on_an_age_and_a_lost_disk_does_not_go_back_to_it(members: Members) -> None:
+async def test_members_restore_same_relative_time_and_disk_loss_does_not_restore_again(
+    members: Members,
+) -> None:
     options: dict[str, Any] = {"restore_from": "backup", "restore_at": "10m"}
     await members.restart(0, 1, 2, **options)
     assert [await members.keys(number) for number in range(3)] == [["k000000"]] * 3
@@ -136,7 +141,7 @@ async def test_members_agree_on_an_age_and_a_lost_disk_does_not_go_back_to_it(me
     assert members.nodes[0].status()["revision"] == 0
 
 
-async def test_a_restore_that_fails_or_is_withdrawn_changes_nothing(members: Members) -> None:
+async def test_failed_or_withdrawn_restore_leaves_data_unchanged(members: Members) -> None:
     await members.restart(0, 1, 2)
     await members.put("old")
     members.backup.is_lost = True
@@ -153,7 +158,7 @@ async def test_a_restore_that_fails_or_is_withdrawn_changes_nothing(members: Mem
     assert not (members.configs[2].data_dir / STAGING_NAME).exists()
 
 
-async def test_the_options_of_an_earlier_restore_do_not_restore_again(members: Members) -> None:
+async def test_startup_with_options_of_earlier_restore_fails_and_keeps_data(members: Members) -> None:
     await members.restart(0, 1, 2, restore_from="monday")
     await members.put("old")
     await members.restart(0, 1, 2, restore_from="tuesday")
@@ -165,7 +170,7 @@ async def test_the_options_of_an_earlier_restore_do_not_restore_again(members: M
     assert "new" in await members.keys(2)
 
 
-async def test_clients_follow_repeated_restores(members: Members) -> None:
+async def test_clients_switch_to_new_cluster_after_repeated_restores(members: Members) -> None:
     await members.restart(0, 1, 2, restore_from="backup", restore_at="3m")
     await members.put("old")
     async with members.nodes[1].client() as active, members.nodes[2].client() as idle:
@@ -176,8 +181,8 @@ async def test_clients_follow_repeated_restores(members: Members) -> None:
             assert await active.get("old") is None
 
         # The replaced clusters are part of the replicated state.
-        for folder in members.configs[0].data_dir.glob("replaced-by-*"):
-            shutil.rmtree(folder)
+        for directory in members.configs[0].data_dir.glob("replaced-by-*"):
+            shutil.rmtree(directory)
         await members.restart(0, 1, 2)
         assert await idle.get("old") is None
         assert {active.cluster_id, idle.cluster_id} == members.cluster_ids()
@@ -194,7 +199,7 @@ async def test_only_restore_without_old_data_warns_to_restart_clients(members: M
         assert ("Restart clients" in str(lines)) == warns
 
 
-async def test_restored_data_is_not_given_up_to_join_a_cluster(members: Members) -> None:
+async def test_restored_node_keeps_its_data_and_exits_instead_of_joining_cluster(members: Members) -> None:
     await members.restart(0, 1, 2)
     await members.put("old")
     await members.nodes.pop(0).stop()
@@ -220,7 +225,7 @@ async def test_restore_moves_conflict_marker_aside(members: Members) -> None:
     assert await members.keys(0) == ["k000000"]
 
 
-async def test_partly_removed_data_is_restored_anew(members: Members) -> None:
+async def test_partly_deleted_staging_data_is_restored_again(members: Members) -> None:
     await members.restart(2, restore_from="backup")
     await members.until_ready(2)
     await members.nodes.pop(2).stop()
@@ -234,7 +239,7 @@ async def test_partly_removed_data_is_restored_anew(members: Members) -> None:
     assert members.backup.reads == 2
 
 
-async def test_members_with_different_options_create_no_cluster(members: Members) -> None:
+async def test_mismatched_restore_options_prevent_bootstrap(members: Members) -> None:
     await members.restart(0, 1, restore_from="backup")
     await members.restart(2)
     await asyncio.sleep(5)
@@ -242,7 +247,9 @@ async def test_members_with_different_options_create_no_cluster(members: Members
     assert "--restore options differ" in members.nodes[0].status()["waiting_for"]["n3"]
 
 
-async def test_with_both_options_a_node_creates_the_cluster_or_joins_it(members: Members) -> None:
+async def test_node_with_cluster_and_join_options_bootstraps_then_rejoins_after_disk_loss(
+    members: Members,
+) -> None:
     nowhere = ("http://127.0.0.1:1",)
     await members.restart(0, 1, 2, join=nowhere)
     await members.put("old")
@@ -251,7 +258,7 @@ async def test_with_both_options_a_node_creates_the_cluster_or_joins_it(members:
     await until(lambda: members.cluster_ids() == before)
 
 
-def test_the_mark_of_a_restore_is_stable_and_depends_on_each_option(tmp_path: Path) -> None:
+def test_restore_fingerprint_is_stable_and_depends_on_each_option(tmp_path: Path) -> None:
     config = replace(configs(tmp_path, 1)[0], restore_from="s3://backups/prod")
     assert config.restore_mark == replace(config, restore_at="latest").restore_mark == "a3e19aae"
     changes: dict[str, Any] = {"from": "other", "at": "1h", "name": "2", "group": "g2", "bump_revision": 0}
@@ -259,7 +266,7 @@ def test_the_mark_of_a_restore_is_stable_and_depends_on_each_option(tmp_path: Pa
         assert replace(config, **{f"restore_{name}": value}).restore_mark != config.restore_mark
 
 
-async def test_members_whose_files_differ_create_no_cluster(
+async def test_mismatched_backup_files_prevent_bootstrap(
     members: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def read_file(config: Config, directory: Path, moment: str) -> str:
@@ -276,7 +283,7 @@ async def test_members_whose_files_differ_create_no_cluster(
 
 
 @pytest.mark.parametrize("renames", range(6))
-def test_an_interrupted_installation_continues(tmp_path: Path, renames: int) -> None:
+def test_interrupted_install_of_staged_data_resumes(tmp_path: Path, renames: int) -> None:
     class Crashing(OsFileSystem):
         left = renames
 
@@ -300,7 +307,7 @@ def test_an_interrupted_installation_continues(tmp_path: Path, renames: int) -> 
     assert maybe_install_staged_data(OsFileSystem(), tmp_path)
     replaced = tmp_path / f"replaced-by-{'b' * 16}"
     assert OsFileSystem().list_directory(tmp_path) == ["IDENTITY", "MANIFEST", replaced.name, "tls.key"]
-    assert [(each / "MANIFEST").read_text() for each in (replaced, tmp_path)] == list(ids.values())
+    assert [(path / "MANIFEST").read_text() for path in (replaced, tmp_path)] == list(ids.values())
 
 
 def test_staging_marker_keeps_its_released_format() -> None:

@@ -1,4 +1,4 @@
-"""The leader keeps the log in memory that slow members still need, as long as they make progress."""
+"""Tests for retaining the in-memory log for lagging members, as long as they make progress."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ N3 = NodeId("n3")
 
 
 def behind(node: Lone, **members: int) -> None:
-    """Members that make progress, and have the log up to so far."""
+    """Simulate members that are making progress, with the given match indexes."""
     progress = {
         NodeId(name): Progress(Index(index + 1), 0.0, has_responded=True, match_index=Index(index))
         for name, index in members.items()
@@ -33,14 +33,14 @@ def behind(node: Lone, **members: int) -> None:
 
 
 async def begin_after_snapshot(node: Lone, entries: int = 50) -> int:
-    """Where the log in memory begins after some more entries and a snapshot."""
+    """Append entries, take a snapshot, and return the boundary index of the in-memory log."""
     await node.fill(1, entries)
     await node.snapshots.take_snapshot()
     return node.replica.node.log.boundary.index
 
 
-async def test_what_follows_a_snapshot_stays_until_its_receiver_has_caught_up(tmp_path: Path) -> None:
-    """However many are taken meanwhile: else a member on a slow link would get one after the other."""
+async def test_log_after_sent_snapshot_is_retained_until_receiver_catches_up(tmp_path: Path) -> None:
+    """Otherwise a member on a slow link would receive one snapshot after another."""
     async with lone(tmp_path) as node:
         sent = await begin_after_snapshot(node)
         with node.snapshots.log_retention.retain_while_sending(N2, Index(sent)):
@@ -51,7 +51,7 @@ async def test_what_follows_a_snapshot_stays_until_its_receiver_has_caught_up(tm
         assert await begin_after_snapshot(node) == sent + 20, "it has yet to get the rest"
 
 
-async def test_the_disk_keeps_nothing_for_members_that_are_behind(tmp_path: Path) -> None:
+async def test_wal_segments_are_not_retained_for_lagging_members(tmp_path: Path) -> None:
     async with lone(tmp_path) as node:
         behind(node, n2=10)
         segments = 0
@@ -61,7 +61,7 @@ async def test_the_disk_keeps_nothing_for_members_that_are_behind(tmp_path: Path
         await until(lambda: len(node.names("wal-*")) <= segments)
 
 
-async def test_beyond_the_limit_only_the_slowest_gets_a_snapshot(tmp_path: Path) -> None:
+async def test_exceeding_retention_limit_drops_log_only_for_slowest_member(tmp_path: Path) -> None:
     async with lone(tmp_path, max_kept_log_bytes=100_000) as node:
         behind(node, n2=10, n3=250)
         assert await begin_after_snapshot(node, 50) == 10
@@ -71,8 +71,8 @@ async def test_beyond_the_limit_only_the_slowest_gets_a_snapshot(tmp_path: Path)
         assert (line["peer"], line["max_kept_log_bytes"]) == (N2, 100_000)
 
 
-async def test_a_large_store_keeps_more_than_the_log_between_two_snapshots(tmp_path: Path) -> None:
-    """Else the next snapshot would waste a transfer that is under way, however little was written."""
+async def test_large_store_retains_log_beyond_limit_during_snapshot_transfer(tmp_path: Path) -> None:
+    """Otherwise the next snapshot would waste a transfer in progress, however little was written."""
     async with lone(tmp_path, max_kept_log_bytes=10_000) as node:
         await node.fill(1, 100, value_bytes=10_000)
         sent = await begin_after_snapshot(node, 0)
@@ -82,24 +82,24 @@ async def test_a_large_store_keeps_more_than_the_log_between_two_snapshots(tmp_p
 
 
 def leader(**members: Progress) -> Leader:
-    progress = {NodeId(name): each for name, each in members.items()}
+    progress = {NodeId(name): member_progress for name, member_progress in members.items()}
     return Leader(progress, Index(1), 0.0, 0.0, LeaderClusterClock(0.0, 0.0))
 
 
-def test_only_members_that_make_progress_count() -> None:
+def test_log_is_retained_only_for_connected_members_making_progress() -> None:
     now_s = 0.0
     retention = LogRetention(lambda: now_s)
-    moves, stands = (Progress(Index(6), 0.0, has_responded=True, match_index=Index(5)) for _ in range(2))
-    role = leader(n2=moves, n3=stands, n4=Progress(Index(6), 0.0, match_index=Index(5)))
+    advancing, stalled = (Progress(Index(6), 0.0, has_responded=True, match_index=Index(5)) for _ in range(2))
+    role = leader(n2=advancing, n3=stalled, n4=Progress(Index(6), 0.0, match_index=Index(5)))
     assert retention.refresh_retention_indexes(role, Index(0)) == {N2: 5, N3: 5}, "n4 is disconnected"
     now_s = STALL_TIMEOUT_S
-    moves.record_ack(Index(7))
+    advancing.record_ack(Index(7))
     assert retention.refresh_retention_indexes(role, Index(0)) == {N2: 7}
     assert retention.refresh_retention_indexes(role, Index(8)) == {}, "only a snapshot can help"
     assert retention.refresh_retention_indexes(Follower(None, 0.0), Index(0)) == {}
 
 
-def test_a_snapshot_that_arrived_counts_until_it_must_be_installed() -> None:
+def test_retention_for_sent_snapshot_ends_on_install_timeout_or_send_failure() -> None:
     now_s = 0.0
     retention = LogRetention(lambda: now_s)
     role = leader()

@@ -1,4 +1,4 @@
-"""A new member may have the id of a removed one. While it catches up, its log describes the removed one."""
+"""Tests for a new member that reuses the ID of a removed one, which its log describes during catch-up."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from raftkv.storage.disk import OsFileSystem
 from tests.support.server.lone import config_of
 
 
-def test_it_remembers_its_own_starts(tmp_path: Path) -> None:
-    """It forgot those before the removed member's last start, and was rejected (seed 708255)."""
+def test_member_with_reused_id_keeps_all_its_incarnations(tmp_path: Path) -> None:
+    """Regression: it dropped those below the removed member's incarnation, and was rejected (seed 708255)."""
     files = OsFileSystem()
     config = config_of(tmp_path)
     former = replace(
@@ -26,8 +26,8 @@ def test_it_remembers_its_own_starts(tmp_path: Path) -> None:
     )
     numbers = []
     for _ in range(2):
-        begin = startup.load_startup_state(config, files, identity)
-        begin.wal.close()
-        identity = begin.identity
-        numbers.append(begin.incarnation_number)
+        state = startup.load_startup_state(config, files, identity)
+        state.wal.close()
+        identity = state.identity
+        numbers.append(state.incarnation_number)
         assert list(identity.runs) == numbers

@@ -1,4 +1,4 @@
-"""Reads that wait for a revision."""
+"""Tests for reads that wait for a minimum revision."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.virtual_time import after, settle
 
 
 class Machine:
-    """Its waiters, and the revision that they look at."""
+    """``RevisionWaiters`` with a revision that the test controls."""
 
     def __init__(self, max_waiting: int = 100) -> None:
         self.revision = 5
@@ -34,13 +34,13 @@ class Machine:
         await settle()
 
 
-async def test_what_is_there_is_not_waited_for() -> None:
+async def test_wait_for_reached_revision_returns_immediately() -> None:
     machine = Machine()
     await machine.waiters.wait_for_revision(5, after(0))
     assert len(machine.waiters) == 0
 
 
-async def test_each_waits_for_its_own_revision() -> None:
+async def test_each_waiter_wakes_when_its_revision_is_reached() -> None:
     machine = Machine()
     later = machine.ask(9)
     sooner = machine.ask(7)
@@ -54,18 +54,18 @@ async def test_each_waits_for_its_own_revision() -> None:
     assert len(machine.waiters) == 0
 
 
-async def test_the_time_is_up() -> None:
+async def test_wait_raises_revision_not_reached_at_deadline() -> None:
     machine = Machine()
     loop = asyncio.get_running_loop()
-    began_s = loop.time()
+    started_s = loop.time()
     with pytest.raises(RevisionNotReached, match="is at revision 5 and did not get to 7") as caught:
         await machine.waiters.wait_for_revision(7, after(40))
     assert caught.value.outcome is Outcome.NOT_APPLIED
-    assert 0.04 <= loop.time() - began_s < 0.05
+    assert 0.04 <= loop.time() - started_s < 0.05
     assert len(machine.waiters) == 0
 
 
-async def test_those_that_are_gone_take_no_room() -> None:
+async def test_canceled_waiters_do_not_count_toward_limit() -> None:
     machine = Machine(max_waiting=3)
     stays = machine.ask(9)
     for _ in range(50):
@@ -79,7 +79,7 @@ async def test_those_that_are_gone_take_no_room() -> None:
     assert stays.done()
 
 
-async def test_too_many() -> None:
+async def test_waiter_beyond_limit_raises_too_many_requests() -> None:
     machine = Machine(max_waiting=2)
     waiting = [machine.ask(9) for _ in range(2)]
     await settle()
@@ -89,7 +89,7 @@ async def test_too_many() -> None:
     assert all(task.done() for task in waiting)
 
 
-async def test_a_node_that_stops_says_so() -> None:
+async def test_stop_fails_waiters_with_shutting_down() -> None:
     machine = Machine()
     waiting = machine.ask(9)
     await settle()
@@ -98,16 +98,18 @@ async def test_a_node_that_stops_says_so() -> None:
         await waiting
 
 
-async def test_a_read_stops_waiting_when_its_shard_leaves(tmp_path: Path) -> None:
-    """Its revision is one of the shard's new group, and this node has only now learned of the move."""
+async def test_read_waiting_for_revision_raises_shard_moved_when_shard_is_frozen(tmp_path: Path) -> None:
+    """The revision belongs to the shard's new group, and this node has only now learned of the move."""
     (config,) = configs(tmp_path, 1)
     async with Node(config) as node:
         database = node._started_runtime.database
-        own = node._started_runtime.database.shard_admin.rpc_handler
-        await own.call("steps", "home", [encode(steps.BeginSharding("g1", []))], deadline=after(60_000))
+        rpc_handler = node._started_runtime.database.shard_admin.rpc_handler
+        await rpc_handler.call(
+            "steps", "home", [encode(steps.BeginSharding("g1", []))], deadline=after(60_000)
+        )
         fresh = Consistency("stale", min_revision=1_000)
         reading = asyncio.create_task(database.get(b"k", deadline=after(20_000), consistency=fresh))
-        await own.call(
+        await rpc_handler.call(
             "steps", "home", [encode(steps.FreezeShard(shard_of_key(b"k"), 2))], deadline=after(60_000)
         )
         with pytest.raises(ShardMoved):

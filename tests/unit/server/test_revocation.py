@@ -1,4 +1,4 @@
-"""Credentials can be revoked in every state of the store."""
+"""Tests that credentials can be revoked in every state of the store."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def enter(state: str, node: Node, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @pytest.mark.parametrize("state", ["loading", "following", "quota", "disk", *ALARMS])
-async def test_while_no_key_can_be_written(
+async def test_credentials_can_be_revoked_while_key_writes_are_blocked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, state: str
 ) -> None:
     config, _ = with_token(tmp_path)
@@ -70,7 +70,7 @@ async def test_while_no_key_can_be_written(
                 await admin._executor.call(Request("DELETE", path))
 
         for user, token in tokens.items():
-            # A watch waits for new credentials until its patience ends.
+            # A watch waits for new credentials for up to ``patience`` seconds.
             async with (
                 AsyncClient(node.url, token=token) as client,
                 client.watch(prefix="k", patience=1) as watch,
@@ -84,7 +84,7 @@ async def test_while_no_key_can_be_written(
         assert node.database.revision == revision
 
 
-async def test_concurrent_changes_during_an_import_do_not_undo_each_other(
+async def test_concurrent_role_revocations_during_import_both_apply(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(with_token(tmp_path)[0]) as node:

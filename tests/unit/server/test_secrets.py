@@ -1,4 +1,4 @@
-"""The files of root tokens are replaced while nodes and clients run."""
+"""Tests for rotating root token files while nodes and clients run."""
 
 from __future__ import annotations
 
@@ -30,26 +30,26 @@ from tests.support.waiting import DEADLINE_S, until
 
 
 async def rotate(node: Node, file: Path, *tokens: str) -> None:
-    await asyncio.to_thread(file.write_text, "".join(f"{each}\n" for each in tokens))
+    await asyncio.to_thread(file.write_text, "".join(f"{token}\n" for token in tokens))
     await until(lambda: secrets_of(node).root_tokens() == tokens)
 
 
 async def statuses(http: aiohttp.ClientSession, token: str) -> set[int]:
-    """Of each way to send it. The node has remembered the repeated ones."""
+    """Return the HTTP statuses for each way to send ``token``. Repeated requests hit the node's cache."""
     bearer = {"Authorization": f"Bearer {token}"}
-    found = set()
+    codes = set()
     for path in ("/v1/kv/k", "/v1/kv/k", "/v1/users"):
         async with http.get(path, headers=bearer) as response:
-            found.add(response.status)
+            codes.add(response.status)
     for _ in range(2):
         async with http.post(
             "/v3/kv/range", json={"key": "aw=="}, headers={"Authorization": token}
         ) as response:
-            found.add(response.status)
-    return found
+            codes.add(response.status)
+    return codes
 
 
-async def test_the_root_tokens_are_those_in_the_file(tmp_path: Path) -> None:
+async def test_node_accepts_only_root_tokens_currently_in_file(tmp_path: Path) -> None:
     config, file = with_token(tmp_path)
     async with running(config) as node, aiohttp.ClientSession(node.url) as http:
         for tokens in ([OLD], [OLD, NEW], [NEW]):
@@ -60,7 +60,7 @@ async def test_the_root_tokens_are_those_in_the_file(tmp_path: Path) -> None:
         assert await statuses(http, OLD) == {401}, "a configuration doesn't keep the token"
 
 
-async def test_the_root_token_may_come_from_a_pipe(tmp_path: Path) -> None:
+async def test_root_token_read_from_pipe_survives_reloads(tmp_path: Path) -> None:
     """As with ``--root-token-file <(...)``. It can only be read once."""
     with piped(OLD) as pipe:
         secrets = NodeSecrets(configs(tmp_path, 1, root_token_file=pipe)[0])
@@ -70,35 +70,38 @@ async def test_the_root_token_may_come_from_a_pipe(tmp_path: Path) -> None:
     assert (secrets.root_tokens(), lines) == ((OLD,), [])
 
 
-async def test_a_waiter_keeps_its_place_while_its_token_is_replaced(tmp_path: Path) -> None:
-    """Else the end of an old request could even delete a place that a newer one was granted."""
+async def test_lock_waiter_keeps_queue_position_during_token_rotation(tmp_path: Path) -> None:
+    """Otherwise the cleanup of an old request could delete a lock entry that was granted to a newer one."""
     config, file = with_token(tmp_path)
     async with running(config) as node, node.client(learn=False) as client:
-        places = partial(node._started_runtime.database.locks.get_entries, LockId(LOCK, b"job"))
+        lock_entries = partial(node._started_runtime.database.locks.get_entries, LockId(LOCK, b"job"))
         first = client.lock("job", ttl=3600)
         second = client.lock("job", ttl=3600)
         await first.acquire()
         waiting = asyncio.create_task(second.acquire())
         await until(
-            lambda: len(places()) == 2 and node._started_runtime.database._hub.limit_exempt_watcher_count > 0
+            lambda: (
+                len(lock_entries()) == 2
+                and node._started_runtime.database._hub.limit_exempt_watcher_count > 0
+            )
         )
-        _, place = places()
+        _, waiter_entry = lock_entries()
         await rotate(node, file, NEW)
         await first.release()
-        assert await waiting == place.fencing_token
+        assert await waiting == waiter_entry.fencing_token
         assert (await client.txn().when(second.held()).commit()).succeeded
         await second.release()
 
 
-async def test_a_file_that_is_being_written_is_not_loaded(tmp_path: Path) -> None:
+async def test_partly_written_token_file_is_not_loaded(tmp_path: Path) -> None:
     config, file = with_token(tmp_path)
     secrets = NodeSecrets(config)
     before = file.stat()
     (tokens,) = secrets.reloaders
     with capture_logs() as lines:
-        for content, looks in (("", 3), (NEW[:30], 1), (NEW[:40], 1), (f"{NEW}\nshort", 3)):
+        for content, polls in (("", 3), (NEW[:30], 1), (NEW[:40], 1), (f"{NEW}\nshort", 3)):
             file.write_text(content)
-            for _ in range(looks):
+            for _ in range(polls):
                 await tokens.reload_if_changed()
                 assert secrets.root_tokens() == (OLD,)
     assert [line["event"] for line in lines] == ["Can't load the new root tokens, keeping the old ones"] * 2
@@ -121,15 +124,16 @@ async def watch_until_rotation(node: Node, file: Path, key: str, proof: dict[str
         assert b"unseen" not in await watch.read()
 
 
-async def test_a_watch_ends_with_its_root_token(tmp_path: Path) -> None:
+async def test_watch_closes_when_its_root_token_is_removed(tmp_path: Path) -> None:
     config, file = with_token(tmp_path)
     async with running(config) as node:
         await watch_until_rotation(node, file, "k", {"Authorization": f"Bearer {OLD}"})
 
 
-async def test_a_forwarded_watch_ends_with_the_root_token_of_its_node(tmp_path: Path) -> None:
-    """If nothing else proves that its client has shown a certificate."""
-    (config, file), (other_config, _) = with_token(tmp_path / "a"), with_token(tmp_path / "b")
+async def test_forwarded_watch_closes_when_forwarding_node_token_is_removed(tmp_path: Path) -> None:
+    """The node's token is the only proof that the client presented a certificate."""
+    config, file = with_token(tmp_path / "a")
+    other_config, _ = with_token(tmp_path / "b")
     async with (
         running(config) as home,
         Node(other_config) as other,
@@ -149,11 +153,15 @@ async def test_a_forwarded_watch_ends_with_the_root_token_of_its_node(tmp_path: 
 
 
 @pytest.mark.parametrize("is_client_first", [True, False])
-async def test_a_client_continues_with_its_new_token(tmp_path: Path, is_client_first: bool) -> None:
-    """So do its watch, its lock, and its wait for a lock."""
+async def test_client_writes_watch_and_locks_survive_token_rotation(
+    tmp_path: Path, is_client_first: bool
+) -> None:
     config, file = with_token(tmp_path)
-    (own := tmp_path / "client.token").write_text(OLD)
-    async with running(config) as node, AsyncClient(node.url, token=own, timeout=DEADLINE_S) as client:
+    (client_file := tmp_path / "client.token").write_text(OLD)
+    async with (
+        running(config) as node,
+        AsyncClient(node.url, token=client_file, timeout=DEADLINE_S) as client,
+    ):
 
         async def wait_for_lock() -> None:
             async with client.lock("job"):
@@ -174,7 +182,7 @@ async def test_a_client_continues_with_its_new_token(tmp_path: Path, is_client_f
             await until(lambda: b"before" in seen and node.database.revision > held)
             if not is_client_first:
                 await rotate(node, file, OLD, NEW)
-            own.write_text(NEW)
+            client_file.write_text(NEW)
             await client.put("k", "meanwhile")
             await rotate(node, file, NEW)
             await client.put("k", "after")
@@ -187,7 +195,7 @@ async def test_a_client_continues_with_its_new_token(tmp_path: Path, is_client_f
                 await revoked.get("k")
 
 
-async def test_the_token_is_replaced_before_the_cluster_is_created(tmp_path: Path) -> None:
+async def test_root_token_can_be_rotated_during_bootstrap(tmp_path: Path) -> None:
     config, file = with_token(tmp_path, 2)
     async with asyncio.timeout(DEADLINE_S), Node(config) as node, aiohttp.ClientSession(node.url) as http:
 
@@ -205,7 +213,7 @@ async def test_the_token_is_replaced_before_the_cluster_is_created(tmp_path: Pat
 
 
 @pytest.mark.deep
-async def test_groups_reach_each_other_at_each_step_of_a_rotation(tmp_path: Path) -> None:
+async def test_cross_group_requests_succeed_at_each_step_of_token_rotation(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         groups = []
         for name in "ab":
@@ -221,8 +229,9 @@ async def test_groups_reach_each_other_at_each_step_of_a_rotation(tmp_path: Path
                 for _, _, client in groups:
                     for number in range(10):
                         await client.put(f"k{number}", "v")
-                    assert len([each async for each in client.scan(prefix="k")]) == 10
-        for node, file, _ in groups:  # without these steps, they do once all have the new file
+                    assert len([item async for item in client.scan(prefix="k")]) == 10
+        # without the intermediate steps, it works once all have the new file
+        for node, file, _ in groups:
             await rotate(node, file, OLD)
         for number in range(10):
             await groups[0][2].put(f"k{number}", "v")

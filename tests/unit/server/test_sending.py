@@ -1,4 +1,4 @@
-"""Sending snapshots to members: which one, until when, and retries after a failure."""
+"""Tests for ``SnapshotSender``: concurrent transfers, cancellation, backoff and the rate limit."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ ENOUGH = 1 << 30
 
 
 def asks(*peers: NodeId) -> Ready:
-    """The core asks a snapshot for them."""
+    """Return a ``Ready`` that requests a snapshot transfer to each of ``peers``."""
     return Ready((), None, (), StorageWriteId(Term(1), Index(0), 0), (), (), None, peers)
 
 
 class Wire:
-    """Takes what is sent; fails as often as it is told, and waits while it is told."""
+    """A fake transport that records snapshots, fails ``failures`` times, and blocks until ``open`` is set."""
 
     def __init__(self) -> None:
         self.arrived: list[tuple[NodeId, SnapshotOffer, list[bytes]]] = []
@@ -48,14 +48,14 @@ class Wire:
         self.attempts += 1
         self.under_way += 1
         try:
-            got: list[bytes] = []
-            async for some in chunks:
-                got += some
+            received: list[bytes] = []
+            async for batch in chunks:
+                received += batch
                 await self.open.wait()
             if self.failures:
                 self.failures -= 1
                 raise SnapshotTransferError("broken")
-            self.arrived.append((peer, offer, got))
+            self.arrived.append((peer, offer, received))
             return "taken"
         finally:
             self.under_way -= 1
@@ -65,7 +65,7 @@ class Wire:
 async def leader(
     directory: Path, bytes_per_s: float = ENOUGH
 ) -> AsyncIterator[tuple[Lone, SnapshotSender, Wire, list[NodeId]]]:
-    """... with a snapshot; the last is whose way the core was told has ended."""
+    """Yield a leader with a snapshot, its sender and transport, and the peers whose transfers finished."""
     async with lone(directory) as node:
         await node.fill(1, 200, value_bytes=1000)
         await node.snapshots.take_snapshot()
@@ -82,7 +82,7 @@ async def leader(
         reader.close()
 
 
-async def test_the_newest_is_sent_and_the_core_told(tmp_path: Path) -> None:
+async def test_sender_sends_newest_snapshot_and_reports_completion(tmp_path: Path) -> None:
     async with leader(tmp_path) as (node, sender, wire, ended):
         sender.start_requested_transfers(asks(N2))
         await until(lambda: ended)
@@ -93,7 +93,7 @@ async def test_the_newest_is_sent_and_the_core_told(tmp_path: Path) -> None:
         assert ended == [N2]
 
 
-async def test_a_file_that_is_opened_too_late_is_closed(
+async def test_snapshot_file_opened_after_sender_stops_is_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps: list[str] = []
@@ -114,7 +114,7 @@ async def test_a_file_that_is_opened_too_late_is_closed(
         await until(lambda: steps == ["open", "close"])
 
 
-async def test_several_at_once(tmp_path: Path) -> None:
+async def test_snapshots_are_sent_to_two_peers_concurrently(tmp_path: Path) -> None:
     async with leader(tmp_path) as (_, sender, wire, ended):
         wire.open.clear()
         sender.start_requested_transfers(asks(N2, N3))
@@ -124,7 +124,7 @@ async def test_several_at_once(tmp_path: Path) -> None:
         await until(lambda: sorted(ended) == [N2, N3])
 
 
-async def test_the_core_is_told_of_a_failure_later_each_time(tmp_path: Path) -> None:
+async def test_failed_transfers_are_reported_with_exponential_backoff(tmp_path: Path) -> None:
     loop = asyncio.get_running_loop()
     async with leader(tmp_path) as (_, sender, wire, ended):
         wire.failures = 3
@@ -139,7 +139,7 @@ async def test_the_core_is_told_of_a_failure_later_each_time(tmp_path: Path) -> 
         assert all(took >= least for took, least in zip(took_s, (0.1, 0.2, 0.4), strict=False))
 
 
-async def test_a_damaged_one_is_set_aside_and_a_new_one_taken(tmp_path: Path) -> None:
+async def test_corrupt_snapshot_is_quarantined_and_retry_sends_new_snapshot(tmp_path: Path) -> None:
     async with leader(tmp_path) as (node, sender, wire, ended):
         (path,) = node.directory.glob("*.snap")
         data = bytearray(path.read_bytes())
@@ -154,7 +154,7 @@ async def test_a_damaged_one_is_set_aside_and_a_new_one_taken(tmp_path: Path) ->
         assert wire.arrived[0][2] == [chunk for chunk in node.chunks() if chunk]
 
 
-async def test_who_leads_no_more_sends_no_further(tmp_path: Path) -> None:
+async def test_snapshot_transfer_is_aborted_when_term_changes(tmp_path: Path) -> None:
     async with leader(tmp_path, bytes_per_s=2_000_000) as (node, sender, wire, ended):
         wire.open.clear()
         sender.start_requested_transfers(asks(N2))
@@ -165,7 +165,7 @@ async def test_who_leads_no_more_sends_no_further(tmp_path: Path) -> None:
         assert wire.arrived == []
 
 
-async def test_asked_again_it_begins_anew(tmp_path: Path) -> None:
+async def test_second_request_for_same_peer_restarts_snapshot_transfer(tmp_path: Path) -> None:
     async with leader(tmp_path) as (_, sender, wire, ended):
         wire.open.clear()
         sender.start_requested_transfers(asks(N2))
@@ -178,7 +178,7 @@ async def test_asked_again_it_begins_anew(tmp_path: Path) -> None:
         assert len(wire.arrived) == 1
 
 
-async def test_the_rate_is_shared(tmp_path: Path) -> None:
+async def test_concurrent_snapshot_transfers_share_rate_limit(tmp_path: Path) -> None:
     loop = asyncio.get_running_loop()
     async with leader(tmp_path, bytes_per_s=1_000_000) as (node, sender, _, ended):
         start_s = loop.time()
@@ -187,7 +187,7 @@ async def test_the_rate_is_shared(tmp_path: Path) -> None:
         assert loop.time() - start_s > 0.7 * 2 * node.snapshots.newest_snapshot.size_bytes / 1_000_000
 
 
-async def test_the_log_waits_for_its_way(tmp_path: Path) -> None:
+async def test_log_is_not_compacted_past_snapshot_being_sent(tmp_path: Path) -> None:
     async with leader(tmp_path) as (node, sender, wire, ended):
         sent = node.snapshots.newest_snapshot.meta
         wire.open.clear()

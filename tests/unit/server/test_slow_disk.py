@@ -1,4 +1,4 @@
-"""A node warns of a disk that stays slow, and not of one slow fsync."""
+"""Tests for the ``disk_slow`` warning in a node's status."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support.server.in_memory import MemoryDisk
         (WalWriterStatistics(current_fsync_elapsed_s=2, time_since_fsync_s=61), True),
     ],
 )
-async def test_only_lasting_slowness_is_a_warning(
+async def test_disk_slow_warning_requires_recent_run_of_slow_fsyncs_or_stalled_fsync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, disk: WalWriterStatistics, warns: bool
 ) -> None:
     [config] = configs(tmp_path, 1)

@@ -1,4 +1,4 @@
-"""How a node reacts to a disk that is nearly full, and when a cluster rejects writes for this reason."""
+"""Tests for disk space monitoring: a majority's free space, and reclaiming space on a nearly full disk."""
 
 from __future__ import annotations
 
@@ -46,26 +46,26 @@ def view(name: str, state: str) -> PeerView:
         ("full", "full", "fine", 0),
         ("fine", "full", "full", 0),
         ("full", "full", "full", 0),
-        ("full", "away", "fine", 0),  # two are needed, and one of those who are there is full
+        ("full", "away", "fine", 0),  # the majority needs both reachable voters, and n1 is full
         ("fine", "small", "small", 10),
         ("small", "away", "fine", 10),
         ("small", "fine", "fine", 50),  # the reports may be old, but one disk doesn't decide for all
         ("fine", "away", "fine", 100),
-        ("fine", "away", "away", 100),  # that is no matter of disks
-        ("fine", "unknown", "unknown", 100),  # it has just started
+        ("fine", "away", "away", 100),  # the majority is lost, but not because of disk space
+        ("fine", "unknown", "unknown", 100),  # n1 has just started
     ],
 )
-def test_clients_have_the_space_that_a_majority_has(n1: str, n2: str, n3: str, free: int) -> None:
+def test_cluster_free_space_is_determined_by_majority_of_voters(n1: str, n2: str, n3: str, free: int) -> None:
     views = [view("n2", n2), view("n3", n3)]
     assert majority_free_bytes(VOTERS, NodeId("n1"), LocalDiskSpace(FREE_BYTES[n1]), views) == free
 
 
-def test_a_full_member_that_reaches_only_the_leader_does_not_reject_writes() -> None:
+def test_full_member_that_reaches_single_peer_uses_that_peers_free_space() -> None:
     five = [*VOTERS, NodeId("n4"), NodeId("n5")]
     assert majority_free_bytes(five, NodeId("n1"), LocalDiskSpace(0), [view("n2", "fine")]) == 100
 
 
-def test_one_full_disk_is_not_called_a_majority() -> None:
+def test_shortage_message_names_full_voter_needed_while_another_is_unreachable() -> None:
     def shortage(n2: str, n3: str) -> str:
         return describe_low_and_unreachable_voters(
             VOTERS, NodeId("n1"), LocalDiskSpace(100), [view("n2", n2), view("n3", n3)]
@@ -85,7 +85,9 @@ def test_one_full_disk_is_not_called_a_majority() -> None:
         ("fine", "away", "away", ""),
     ],
 )
-def test_a_full_disk_is_named_if_it_holds_up_requests(n1: str, n2: str, n3: str, named: str) -> None:
+def test_full_disk_is_reported_only_if_local_or_needed_by_majority(
+    n1: str, n2: str, n3: str, named: str
+) -> None:
     spaces = {
         "fine": LocalDiskSpace(100),
         "away": LocalDiskSpace(100),
@@ -117,23 +119,27 @@ def joint_views(**states: str) -> list[PeerView]:
 
 
 @pytest.mark.parametrize(("first", "second"), [("n2", "n3"), ("n4", "n5")])
-def test_a_joint_membership_needs_space_in_each_half(first: str, second: str) -> None:
-    me = NodeId("n1")
-    own = LocalDiskSpace(100)
-    both = assess_cluster_space(JOINT, me, own, joint_views(**{first: "waits", second: "waits"}))
-    assert (both.free_bytes, both.write_rejection_reason) == (0, "")
-    assert f"full disk of {first} and {second}" in both.disk_full_reason
+def test_joint_membership_needs_free_space_in_old_and_new_majority(first: str, second: str) -> None:
+    local_id = NodeId("n1")
+    local_space = LocalDiskSpace(100)
+    both_full = assess_cluster_space(
+        JOINT, local_id, local_space, joint_views(**{first: "waits", second: "waits"})
+    )
+    assert (both_full.free_bytes, both_full.write_rejection_reason) == (0, "")
+    assert f"full disk of {first} and {second}" in both_full.disk_full_reason
 
-    one = assess_cluster_space(JOINT, me, own, joint_views(**{first: "waits", second: "away"}))
-    assert one.free_bytes == 0
+    one_full = assess_cluster_space(
+        JOINT, local_id, local_space, joint_views(**{first: "waits", second: "away"})
+    )
+    assert one_full.free_bytes == 0
     assert (
         f"on {first}, which the majority needs while this node can't reach {second}"
-        in one.write_rejection_reason
+        in one_full.write_rejection_reason
     )
-    assert f"full disk of {first}:" in one.disk_full_reason
+    assert f"full disk of {first}:" in one_full.disk_full_reason
 
 
-def test_a_joint_membership_tolerates_one_full_disk_in_each_half() -> None:
+def test_joint_membership_tolerates_one_full_disk_in_each_voter_set() -> None:
     space = assess_cluster_space(
         JOINT, NodeId("n1"), LocalDiskSpace(100), joint_views(n2="waits", n4="waits")
     )
@@ -141,7 +147,7 @@ def test_a_joint_membership_tolerates_one_full_disk_in_each_half() -> None:
 
 
 class Volume(Reluctant):
-    """Says that so much is free."""
+    """A file system that reports ``free_bytes`` of free space."""
 
     free_bytes = 1 << 30
 
@@ -149,16 +155,16 @@ class Volume(Reluctant):
         return DiskUsage(self.free_bytes, 1 << 20)
 
     def allocate(self, path: Path, size_bytes: int) -> None:
-        """No reserve."""
+        """Skip allocating the reserve file."""
 
 
-def watched(node: Lone, looks: list[bool]) -> DiskSpaceMonitor:
+def watched(node: Lone, low_flags: list[bool]) -> DiskSpaceMonitor:
     core = replace(node.core, config=replace(node.core.config, min_free_disk=500_000))
-    return DiskSpaceMonitor(core, node.snapshots, node.worker, lambda own: looks.append(own.is_low))
+    return DiskSpaceMonitor(core, node.snapshots, node.worker, lambda own: low_flags.append(own.is_low))
 
 
 @pytest.mark.parametrize("is_joint", [False, True])
-async def test_the_log_takes_the_room_of_a_snapshot_while_the_membership_is_joint(
+async def test_log_may_use_space_reserved_for_snapshot_only_in_joint_membership(
     tmp_path: Path, is_joint: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = Volume()
@@ -187,23 +193,23 @@ async def look(space: DiskSpaceMonitor) -> None:
         await space.reclaim_space()
 
 
-async def test_a_node_that_is_short_of_space_keeps_as_little_as_it_can(tmp_path: Path) -> None:
+async def test_low_disk_space_prunes_older_snapshot_and_wal_segments(tmp_path: Path) -> None:
     files = Volume()
-    looks = list[bool]()
+    low_flags = list[bool]()
     async with lone(tmp_path, files, snapshot_margin_bytes=100_000) as node:
-        space = watched(node, looks)
+        space = watched(node, low_flags)
         for first in (1, 201):
             await node.fill(first, first + 199, value_bytes=1_000)
             await node.snapshots.take_snapshot()
         await look(space)
-        assert (looks, len(node.names())) == ([False], 2)
+        assert (low_flags, len(node.names())) == ([False], 2)
         segments = len(node.names("*.log"))
 
         files.free_bytes = 400_000
         await look(space)
-        assert (looks[-1], len(node.names())) == (True, 1)
+        assert (low_flags[-1], len(node.names())) == (True, 1)
         await node.worker.run(lambda: None)
-        await node.put("another")  # NB: segments go in their turn on the disk's thread
+        await node.put("another")  # Queues behind the segment deletions on the WAL writer thread.
         assert len(node.names("*.log")) < segments / 4
 
         begun = len(files.begun)
@@ -216,15 +222,15 @@ async def test_a_node_that_is_short_of_space_keeps_as_little_as_it_can(tmp_path:
         assert len(files.begun) == begun + 1
         assert node.snapshots.newest_snapshot.size_bytes < 10_000
 
-        files.free_bytes = 550_000  # more than is needed, but hardly
+        files.free_bytes = 550_000  # only slightly above the minimum
         await look(space)
-        assert looks[-1]
+        assert low_flags[-1]
         files.free_bytes = 1_000_000
         await look(space)
-        assert not looks[-1]
+        assert not low_flags[-1]
 
 
-async def test_a_snapshot_that_found_no_room_is_tried_again_when_it_would_be_smaller(tmp_path: Path) -> None:
+async def test_snapshot_that_failed_on_full_disk_is_retried_after_store_shrinks(tmp_path: Path) -> None:
     files = Volume()
     async with lone(tmp_path, files) as node:
         space = watched(node, [])
@@ -247,13 +253,13 @@ async def test_a_snapshot_that_found_no_room_is_tried_again_when_it_would_be_sma
         assert len(node.names()) == 1
 
 
-async def test_a_damaged_snapshot_does_not_keep_a_node_from_making_room(tmp_path: Path) -> None:
+async def test_reclaiming_space_replaces_corrupt_snapshot(tmp_path: Path) -> None:
     files = Volume()
     async with lone(tmp_path, files) as node:
         await node.fill(1, 10)
         await node.snapshots.take_snapshot()
-        [damaged] = node.names()
-        await node.worker.run(lambda: (tmp_path / damaged).write_bytes(b"not a snapshot"))
+        [corrupt_name] = node.names()
+        await node.worker.run(lambda: (tmp_path / corrupt_name).write_bytes(b"not a snapshot"))
         await node.fill(11, 200, value_bytes=1_000)
         for number in range(11, 201):
             await node.driver.propose(encode_delete(b"key%05d" % number), after(5_000))
@@ -261,4 +267,4 @@ async def test_a_damaged_snapshot_does_not_keep_a_node_from_making_room(tmp_path
         files.free_bytes = 400_000
         await look(watched(node, []))
         assert node.snapshots.newest_snapshot.meta.index == node.replica.last_applied
-        assert damaged not in node.names()
+        assert corrupt_name not in node.names()

@@ -1,4 +1,4 @@
-"""Snapshots and a stop wait for an archive that is busy or slow, but not for one that hangs."""
+"""Tests for how long snapshots and shutdown wait for an archive that is busy, slow or hung."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ async def take_snapshot(node: Node) -> None:
 
 async def virtual_s(work: Awaitable[object]) -> float:
     loop = asyncio.get_running_loop()
-    began_s = loop.time()
+    start_s = loop.time()
     await asyncio.wait_for(work, 60)
-    return loop.time() - began_s
+    return loop.time() - start_s
 
 
 Action = Callable[[Node], Awaitable[object]]
@@ -50,7 +50,9 @@ both = pytest.mark.parametrize("action", [take_snapshot, Node.stop])
 
 @both
 @pytest.mark.parametrize(("hung_s", "limit_s"), [(0, 2.5), (4, 0.2), (60, 0.2)])
-async def test_a_hang_is_not_waited_for(tmp_path: Path, action: Action, hung_s: int, limit_s: float) -> None:
+async def test_snapshot_and_shutdown_warn_and_proceed_when_archive_hangs(
+    tmp_path: Path, action: Action, hung_s: int, limit_s: float
+) -> None:
     async with running(configs(tmp_path, 1)[0]) as node:
         thread = thread_of(node)
         thread.pause()
@@ -60,13 +62,13 @@ async def test_a_hang_is_not_waited_for(tmp_path: Path, action: Action, hung_s: 
             took_s = await virtual_s(action(node))
         thread.resume()
     assert took_s < limit_s
-    assert any(each["log_level"] == "warning" and "archive" in each["event"] for each in logs)
+    assert any(record["log_level"] == "warning" and "archive" in record["event"] for record in logs)
 
 
 @both
 @pytest.mark.parametrize("is_disk_slow", [False, True])
 @pytest.mark.parametrize("write_s", [6, 30])
-async def test_a_long_write_is_waited_for_up_to_a_limit(
+async def test_snapshot_and_shutdown_wait_up_to_ten_seconds_for_busy_archive(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, action: Action, is_disk_slow: bool, write_s: int
 ) -> None:
     async with running(configs(tmp_path, 1)[0]) as node:
@@ -91,7 +93,7 @@ async def test_a_long_write_is_waited_for_up_to_a_limit(
         await writing
 
 
-async def test_a_stop_without_the_archive_loses_no_history(tmp_path: Path) -> None:
+async def test_shutdown_with_hung_archive_loses_no_history(tmp_path: Path) -> None:
     config = configs(tmp_path, 1)[0]
     async with running(config) as node:
         await archive_of(node).flush()
@@ -100,11 +102,11 @@ async def test_a_stop_without_the_archive_loses_no_history(tmp_path: Path) -> No
         await asyncio.sleep(4)
         revision = await put(node)
 
-    # The next node in this process finds the file locked, until the old thread goes on.
+    # The restarted node finds the archive file locked until the old thread resumes.
     async with running(config) as node:
         await asyncio.sleep(2)
         assert archive_of(node).is_blocked
         thread.resume()
         await asyncio.sleep(2)
         changes, _ = await archive_of(node).read_changes(b"k", None, 0)
-    assert [each[0] for each in changes] == [revision - 1, revision, revision + 1]
+    assert [change[0] for change in changes] == [revision - 1, revision, revision + 1]

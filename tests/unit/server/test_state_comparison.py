@@ -1,4 +1,4 @@
-"""Comparing checksums: which node differs, and from how many others."""
+"""Tests for ``DivergenceMonitor``, which compares the members' state machine checksums."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ N3 = NodeId("n3")
 
 
 class Compared:
-    """``n1`` at level 2, with the given members and a history of small blocks."""
+    """A state machine and its divergence monitor on ``n1``, in a cluster with the given voters."""
 
     def __init__(self, *voters: str) -> None:
         self.machine = KvMachine()
@@ -59,67 +59,69 @@ def other(point: dict[str, Any]) -> dict[str, Any]:
     return {**point, "checksum": point["checksum"] ^ 1}
 
 
-def test_who_agrees_and_who_is_elsewhere_says_nothing() -> None:
+def test_matching_checksum_or_different_revision_raises_no_alarm() -> None:
     compared = Compared("n1", "n2", "n3")
     compared.put(b"v")
-    then = compared.point
-    assert compared.look(n2=then, n3=None) is None
+    earlier_report = compared.point
+    assert compared.look(n2=earlier_report, n3=None) is None
     compared.put(b"w")
-    assert compared.look(n2=then, n3={"revision": 7, "checksum": 1, "mark": None}) is None
+    assert compared.look(n2=earlier_report, n3={"revision": 7, "checksum": 1, "mark": None}) is None
     assert not compared.stops
 
 
-def test_a_majority_against_a_node_stops_it() -> None:
+def test_node_stops_when_majority_agrees_on_different_checksum() -> None:
     compared = Compared("n1", "n2", "n3")
     compared.put(b"v")
     wrong = other(compared.point)
     alarm = compared.look(n2=wrong)
     assert alarm == "the data of n1 and n2 differs at revision 1; no majority agrees on either"
     compared.look(n2=wrong)
-    compared.put(b"w")  # what was said before counts
+    compared.put(b"w")  # earlier reports still count
     compared.look(n2=None, n3=wrong)
-    assert not compared.stops  # the others are to hear of it
+    assert not compared.stops  # the peers get one more status report first
     compared.look(n2=None, n3=None)
     (stop,) = compared.stops
     assert stop.exit_code == EXIT_DIVERGED
     assert "the data of n1 and n2, n3 differs at revision 1" in str(stop)
 
 
-def test_those_against_a_node_must_agree() -> None:
+def test_node_does_not_stop_if_differing_peers_also_disagree_with_each_other() -> None:
     compared = Compared("n1", "n2", "n3")
     compared.put(b"v")
     point = compared.point
     compared.look(n2=other(point), n3={**point, "checksum": point["checksum"] ^ 2})
     assert compared.comparing.alarm_message is not None
+    compared.look()  # a node stops only at the second check
     assert not compared.stops
 
 
-def test_with_two_members_nobody_stops() -> None:
+def test_checksum_mismatch_in_two_node_cluster_raises_alarm_without_stopping() -> None:
     compared = Compared("n1", "n2")
     compared.put(b"v")
     assert compared.look(n2=other(compared.point)) is not None
+    compared.look()  # a node stops only at the second check
     assert not compared.stops
 
 
-def test_a_majority_with_a_node_is_named() -> None:
+def test_alarm_says_when_majority_agrees_with_local_checksum() -> None:
     compared = Compared("n1", "n2", "n3")
     compared.put(b"v")
     alarm = compared.look(n2=compared.point, n3=other(compared.point))
     assert alarm == "the data of n1 and n3 differs at revision 1; a majority agrees that n1 is right"
 
 
-def test_an_alarm_goes_with_the_member_that_it_names(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_alarm_clears_when_diverged_member_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     compared = Compared("n1", "n2", "n3")
     compared.put(b"v")
     point = compared.point
     assert compared.look(n2=point, n3=other(point)) is not None
-    assert compared.look(n2=point, n3=None) is not None  # what was said stays said
+    assert compared.look(n2=point, n3=None) is not None  # the alarm persists without a new report
     members = Membership.from_voters("n1", "n2", "n4")
     monkeypatch.setattr(type(compared.node), "membership", property(lambda _: members))
     assert compared.look(n2=point, n4=point) is None
 
 
-def test_who_is_no_member_does_not_count() -> None:
+def test_checksums_of_non_members_are_ignored() -> None:
     compared = Compared("n1", "n2")
     compared.put(b"v")
     assert compared.look(n7=other(compared.point), n8=other(compared.point)) is None
@@ -128,14 +130,16 @@ def test_who_is_no_member_does_not_count() -> None:
 @pytest.mark.parametrize(
     "status", [{}, {"revision": True, "checksum": 1}, {"revision": "1", "checksum": "x", "mark": {"1": 2}}]
 )
-def test_a_report_may_be_anything(status: dict[str, Any]) -> None:
+def test_malformed_checksum_report_is_ignored(status: dict[str, Any]) -> None:
     compared = Compared("n1", "n2")
     compared.put(b"v")
     assert compared.look(n2=status) is None
 
 
-def test_busy_nodes_meet_at_marks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Seen at different revisions, always: their last full blocks end at the same."""
+def test_checksum_checkpoint_reveals_divergence_between_different_revisions(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Busy nodes rarely report the same revision, but their last full history blocks end at the same one."""
     monkeypatch.setattr(history, "BLOCK_BYTES", 300)
     compared = Compared("n1", "n2")
     wrong = Compared("n2", "n1")

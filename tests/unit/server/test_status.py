@@ -1,4 +1,4 @@
-"""A node's status is a format: clients and nodes of other releases read its fields by name."""
+"""Tests for the node status schema. Clients and nodes of other releases read its fields by name."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ ONLY_FOR_CLIENTS = """
 """
 
 
-def test_the_released_fields_remain() -> None:
+def test_status_keeps_all_fields_of_first_release() -> None:
     assert set(SENT_TO_PEERS.split()) <= set(StatusReportForPeers.__annotations__)
     assert set(ONLY_FOR_CLIENTS.split()) <= set(NodeStatus.__annotations__)
 
 
-def test_the_openapi_document_has_no_other_fields() -> None:
+def test_openapi_status_fields_are_subset_of_node_status_fields() -> None:
     assert set(StatusResponse.__struct_fields__) <= set(NodeStatus.__annotations__)
 
 
-async def test_a_real_status_has_the_declared_types(tmp_path: Path) -> None:
+async def test_status_of_running_node_matches_declared_fields_and_types(tmp_path: Path) -> None:
     first, second = configs(tmp_path, 2)
     async with Node(first) as one, Node(second) as two:
         await one.barrier()

@@ -1,4 +1,4 @@
-"""``raftkv status`` and the dashboard warn of the same conditions, because the nodes name them."""
+"""Tests for status warnings, which nodes compute so that ``raftkv status`` and the dashboard agree."""
 
 from __future__ import annotations
 
@@ -48,18 +48,18 @@ READ_BY_DASHBOARD = {"name", "isUp", "votes", "unheard", "disk_full"}
 
 
 @pytest.mark.parametrize("name", CONDITIONS)
-def test_each_condition_has_one_warning(name: str) -> None:
+def test_each_unhealthy_status_condition_produces_exactly_one_warning(name: str) -> None:
     assert list(warnings_with(CONDITIONS[name])) == [name]
 
 
-def test_raftkv_status_has_no_warnings_of_its_own() -> None:
+def test_status_command_reads_only_node_warnings_and_allowlisted_fields() -> None:
     files = ("status.py", "status_table.py", "cluster_observer.py")
     code = "".join((PACKAGE / "cli/admin" / name).read_text() for name in files)
     read = set(re.findall(r'(?:report\.get\(|report\[|\.get_reported_int\()"(\w+)"', code))
     assert READ_BY_BOTH <= read <= READ_BY_BOTH | READ_BY_STATUS
 
 
-def test_the_dashboard_has_no_warnings_of_its_own() -> None:
+def test_dashboard_health_reads_only_node_warnings_and_allowlisted_fields() -> None:
     code = (PACKAGE / "dashboard/static/health.js").read_text()
     read = set(re.findall(r"\b(?:node|leader)\??\.(\w+)", code))
     assert READ_BY_BOTH - {"leader"} <= read <= READ_BY_BOTH | READ_BY_DASHBOARD

@@ -1,4 +1,7 @@
-"""Checks of the simulator judge a node by what it could know, not by the cluster's present state."""
+"""Tests for the simulator's safety checks of leadership transfer and log compaction.
+
+The checks evaluate a node by what it could know, not by the cluster's current state.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ LAST = SnapshotMeta(Index(2), Term(1), 0)
 
 
 def disk(term: int, *entry_terms: int) -> ExpectedDiskState:
-    """Of the receiver: its current term, and the terms of its entries from index 1."""
+    """Return a disk state with current term ``term``, and entries with ``entry_terms`` from index 1."""
     entries = [
         Entry(Index(index), Term(entry_term), EntryKind.NOOP, 0, b"")
         for index, entry_term in enumerate(entry_terms, start=1)
@@ -32,18 +35,18 @@ def disk(term: int, *entry_terms: int) -> ExpectedDiskState:
     return ExpectedDiskState([], HardState(Term(term), None), entries)
 
 
-def test_a_transfer_target_must_have_the_whole_log() -> None:
+def test_leadership_transfer_check_fails_if_target_lacks_last_entry() -> None:
     check_transfer_target(TOLD, LAST, disk(1, 1, 1))
     with pytest.raises(InvariantViolation, match="n2 is the target, but lacks entry 2"):
         check_transfer_target(TOLD, LAST, disk(1, 1))
 
 
-def test_a_deposed_leader_may_not_know_that_its_target_was_truncated() -> None:
+def test_leadership_transfer_check_allows_target_truncated_in_later_term() -> None:
     """Seed 90251 of the simulator's first driver: the leader of term 3 had replaced the entry meanwhile."""
     check_transfer_target(TOLD, LAST, disk(3, 1, 3))
 
 
-def test_room_may_be_made_before_an_installed_snapshot_is_in_the_log() -> None:
+def test_compaction_check_allows_durable_snapshot_whose_install_is_still_queued() -> None:
     """Seed 200443: the disk was full when the log was to begin after a snapshot just received."""
     node = disk(1, *[1] * 40)
     node.record_snapshot(SnapshotMeta(Index(24), Term(1), 0))

@@ -1,4 +1,4 @@
-"""Seeds in which disks are replaced, and seeds that begin without a cluster."""
+"""Tests for simulated disk replacements and faults during bootstrap."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raftkv.sim.world.files import SimFileSystem, TornWriteMode
 NAME = Path("/data/wal-1.log")
 
 
-def test_some_seeds_replace_disks_where_a_majority_can_be_left() -> None:
+def test_some_plans_replace_disks_but_only_with_at_least_three_nodes() -> None:
     plans = [maybe_add_disk_replacements(draw_base_plan(Random(seed)), Random(seed)) for seed in range(200)]
     swapping = [
         plan for plan in plans if {kind for kind, _ in plan.fault_rates} & set(DISK_REPLACEMENT_FAULTS)
@@ -32,7 +32,7 @@ def test_some_seeds_replace_disks_where_a_majority_can_be_left() -> None:
     assert min(plan.size for plan in swapping) == 3
 
 
-def test_the_others_are_as_they_were_drawn() -> None:
+def test_disk_replacement_and_bootstrap_faults_each_leave_most_plans_unchanged() -> None:
     plans = [draw_base_plan(Random(seed)) for seed in range(50)]
     assert (
         sum(maybe_add_disk_replacements(plan, Random(seed)) is plan for seed, plan in enumerate(plans)) > 25
@@ -41,15 +41,15 @@ def test_the_others_are_as_they_were_drawn() -> None:
 
 
 @pytest.mark.deep
-def test_initial_members_create_their_cluster_under_faults() -> None:
-    """... and it serves them: each run ends with that."""
+def test_simulations_pass_when_initial_members_exit_during_bootstrap() -> None:
+    """Each run ends by checking that the cluster serves clients."""
     seeds = [seed for seed in range(200) if BOOTSTRAP_FAULT in dict(Simulation(seed).plan.fault_rates)][:6]
     reports = [simulate_seed(seed) for seed in seeds]
     assert [report.failure for report in reports] == [None] * 6
     assert sum(report.probes["initial member ended before it joined"] for report in reports) > 5
 
 
-def test_another_disk_has_what_the_backup_had_and_nothing_else() -> None:
+def test_replaced_disk_contains_only_data_that_was_durable_at_backup() -> None:
     files = SimFileSystem(Random(0))
     file = files.create(NAME)
     file.append(b"one")
@@ -67,7 +67,7 @@ def test_another_disk_has_what_the_backup_had_and_nothing_else() -> None:
     assert files.list_directory(NAME.parent) == []
 
 
-def test_what_was_lost_counts_only_while_its_node_must_not_act() -> None:
+def test_lost_entries_count_toward_majority_until_next_disk_replacement() -> None:
     entry = Entry(Index(1), Term(1), EntryKind.NOOP, 0, b"")
     disk = ExpectedDiskState([], entries=[entry])
     disk.record_disk_replacement(ExpectedDiskState([]), lost_entries=disk.entries)

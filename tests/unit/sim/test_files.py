@@ -1,4 +1,4 @@
-"""The simulated file system: what it keeps, loses and tears."""
+"""Tests for the simulated file system: power loss, I/O errors, locks and corruption."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def written(files: SimFileSystem, data: bytes = b"durable") -> SimAppendFile:
 
 @pytest.mark.parametrize("tear", list(TornWriteMode))
 @pytest.mark.parametrize("seed", range(scaled(20)))
-def test_what_was_synced_stays(tear: TornWriteMode, seed: int) -> None:
+def test_synced_data_survives_power_loss(tear: TornWriteMode, seed: int) -> None:
     files = SimFileSystem(Random(seed))
     file = written(files)
     file.append(b"x" * 2000)
@@ -33,29 +33,29 @@ def test_what_was_synced_stays(tear: TornWriteMode, seed: int) -> None:
     assert files.read(NAME).startswith(b"durable")
 
 
-def test_unsynced_bytes_are_lost_kept_or_torn() -> None:
-    left = set()
+def test_power_loss_drops_keeps_or_tears_unsynced_bytes() -> None:
+    tails = set()
     for seed in range(40):
         for tear in TornWriteMode:
             files = SimFileSystem(Random(seed))
             written(files).append(b"x" * 2000)
             files.lose_power(tear)
-            left.add(files.read(NAME)[7:])
-    assert {b"", b"x" * 2000} < left
-    assert any(b"\0" in tail and b"x" in tail for tail in left)
+            tails.add(files.read(NAME)[7:])
+    assert {b"", b"x" * 2000} < tails
+    assert any(b"\0" in tail and b"x" in tail for tail in tails)
 
 
-def test_an_unsynced_name_may_be_lost() -> None:
-    found = set()
+def test_power_loss_may_drop_file_whose_directory_was_not_synced() -> None:
+    survived = set()
     for seed in range(20):
         files = SimFileSystem(Random(seed))
         files.create(NAME).sync()
         files.lose_power(TornWriteMode.KEPT)
-        found.add(bool(files.list_directory(DIRECTORY)))
-    assert found == {False, True}
+        survived.add(bool(files.list_directory(DIRECTORY)))
+    assert survived == {False, True}
 
 
-def test_a_killed_process_loses_nothing_and_its_handles() -> None:
+def test_process_death_keeps_unsynced_data_but_invalidates_file_handles() -> None:
     files = SimFileSystem(Random(0))
     file = written(files)
     file.append(b"!")
@@ -65,20 +65,20 @@ def test_a_killed_process_loses_nothing_and_its_handles() -> None:
         file.append(b"?")
 
 
-def test_after_a_failed_sync_the_page_cache_lies() -> None:
+def test_data_of_failed_fsync_stays_readable_but_is_lost_on_power_loss() -> None:
     files = SimFileSystem(Random(0))
     file = written(files)
     file.append(b"!")
     files.syncs_to_fail = 1
     with pytest.raises(OSError, match="Input/output"):
         file.sync()
-    file.sync()  # says nothing, writes nothing
+    file.sync()  # succeeds without writing anything
     assert files.read(NAME) == b"durable!"
     files.lose_power(TornWriteMode.KEPT)
     assert files.read(NAME) == b"durable"
 
 
-def test_a_full_disk_takes_a_part() -> None:
+def test_append_beyond_free_space_raises_and_writes_no_more_than_fits() -> None:
     files = SimFileSystem(Random(1))
     file = written(files)
     files.fill_disk(50)
@@ -87,7 +87,7 @@ def test_a_full_disk_takes_a_part() -> None:
     assert 7 <= len(files.read(NAME)) <= 57
 
 
-def test_a_failed_read_fails_once() -> None:
+def test_injected_read_error_fails_only_next_read() -> None:
     files = SimFileSystem(Random(1))
     written(files)
     files.reads_to_fail = 1
@@ -96,7 +96,7 @@ def test_a_failed_read_fails_once() -> None:
     assert files.read(NAME) == b"durable"
 
 
-def test_the_fuse_cuts_the_power_once() -> None:
+def test_power_cut_countdown_fires_after_given_calls_and_disarms() -> None:
     files = SimFileSystem(Random(0))
     file = written(files)
     files.calls_until_power_cut = 1
@@ -106,7 +106,7 @@ def test_the_fuse_cuts_the_power_once() -> None:
     assert files.calls_until_power_cut == -1
 
 
-def test_a_lock_is_held_until_it_is_released_or_its_process_ends() -> None:
+def test_file_lock_is_held_until_release_or_process_death() -> None:
     files = SimFileSystem(Random(0))
     lock = files.lock(NAME)
     with pytest.raises(LockHeldError):
@@ -117,7 +117,7 @@ def test_a_lock_is_held_until_it_is_released_or_its_process_ends() -> None:
     files.lock(NAME)
 
 
-def test_what_is_put_there_stays_as_it_is_read() -> None:
+def test_put_durable_file_replaces_contents_and_survives_power_loss() -> None:
     files = SimFileSystem(Random(0))
     written(files).append(b"not synced")
     files.put_durable_file(NAME, b"another")
@@ -129,7 +129,7 @@ def test_what_is_put_there_stays_as_it_is_read() -> None:
         files.open(DIRECTORY / "none")
 
 
-def test_one_bit_flips_in_what_was_synced() -> None:
+def test_flip_random_bit_changes_exactly_one_bit_of_synced_data() -> None:
     files = SimFileSystem(Random(0))
     written(files).append(b"not synced")
     files.flip_random_bit()

@@ -1,4 +1,4 @@
-"""Gray failures in the simulator: which seeds have them, disks that fill up, links that are narrow."""
+"""Tests for simulated gray failures: their share of plans, full disks and limited bandwidth."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ N2 = NodeId("n2")
 DIRECTORY = Path("/data")
 
 
-def test_some_seeds_have_them_and_the_others_are_as_they_were_drawn() -> None:
+def test_minority_of_plans_get_gray_failures_and_every_type_occurs() -> None:
     plans = [draw_base_plan(Random(seed)) for seed in range(200)]
     gray = [maybe_add_gray_failures(plan, Random(seed)) for seed, plan in enumerate(plans)]
-    changed = [one for one, plan in zip(gray, plans, strict=True) if one is not plan]
+    changed = [gray_plan for gray_plan, plan in zip(gray, plans, strict=True) if gray_plan is not plan]
     assert 30 < len(changed) < 90
     assert {plan.gray_failure for plan in changed} == set(GRAY_FAILURE_TRIALS)
     assert {kind for plan in changed for kind, _ in plan.fault_rates} >= set(GRAY_FAULTS)
@@ -34,14 +34,14 @@ def test_some_seeds_have_them_and_the_others_are_as_they_were_drawn() -> None:
 
 @pytest.mark.deep
 @pytest.mark.parametrize("trial", GRAY_FAILURE_TRIALS)
-def test_a_cluster_with_one_gray_failure_serves(trial: str) -> None:
+def test_simulation_passes_each_gray_failure_trial(trial: str) -> None:
     """Further seeds are tried by ``raftkv simulate``."""
     report = simulate_seed(next(seed for seed in range(60) if Simulation(seed).plan.gray_failure == trial))
     assert report.failure is None
     assert report.probes[f"trial {trial}"] == 1
 
 
-def test_a_disk_is_full_up_to_a_size() -> None:
+def test_filled_disk_raises_enospc_until_space_is_freed() -> None:
     files = SimFileSystem(Random(1))
     file = files.create(DIRECTORY / "a")
     file.append(b"x" * 100)
@@ -60,13 +60,13 @@ def test_a_disk_is_full_up_to_a_size() -> None:
     assert files.disk_usage(DIRECTORY).free_bytes > 1_000_000
 
 
-def test_on_a_narrow_link_a_large_message_holds_up_its_own_kind_only() -> None:
+def test_large_message_on_slow_link_delays_appends_but_not_heartbeats() -> None:
     world = SimWorld(1)
-    came: list[tuple[float, str]] = []
+    arrivals: list[tuple[float, str]] = []
 
     def deliver(receiver: NodeId, frame: object) -> None:
         assert isinstance(frame, list)
-        came.extend((round(world.now_ms), type(each.message).__name__) for each in frame)
+        arrivals.extend((round(world.now_ms), type(envelope.message).__name__) for envelope in frame)
 
     plan = NetworkPlan(0.1, 0.1, 0.0, 0.0, False, 1.0, 1000)
     network = SimNetwork(world, plan, (N1, N2), deliver, lambda told, lost: None)
@@ -76,6 +76,6 @@ def test_on_a_narrow_link_a_large_message_holds_up_its_own_kind_only() -> None:
     for message, is_bulk in ((large, True), (small, True), (Heartbeat(1, Index(0), Index(0), 0), False)):
         network.send([Envelope(N1, N2, Term(1), message, is_bulk)])
     world.run(1_000.0)
-    assert [name for _, name in came] == ["Heartbeat", "AppendEntries", "AppendEntries"]
-    assert came[0][0] <= 1
-    assert came[1][0] >= 100
+    assert [name for _, name in arrivals] == ["Heartbeat", "AppendEntries", "AppendEntries"]
+    assert arrivals[0][0] <= 1
+    assert arrivals[1][0] >= 100

@@ -1,4 +1,4 @@
-"""Simulated stores with archives, and the model that checks what they say about the past."""
+"""Tests for simulations with archives, and for the model that checks their point-in-time reads."""
 
 from __future__ import annotations
 
@@ -49,55 +49,59 @@ def model() -> HistoryModel:
     return model
 
 
-def test_healthy_members_know_the_past() -> None:
-    done = run_and_report(HistorySimulation(0, plan=HistoryPlan(duration_ms=4_000.0)))
-    assert done.failure is None, done.trace
-    assert done.probes["member knows the past"]
-    assert not done.outcomes["compacted"]
+def test_fault_free_simulation_serves_history_without_compacted_errors() -> None:
+    report = run_and_report(HistorySimulation(0, plan=HistoryPlan(duration_ms=4_000.0)))
+    assert report.failure is None, report.trace
+    assert report.probes["member knows the past"]
+    assert not report.outcomes["compacted"]
 
 
 @pytest.mark.deep
-def test_no_seed_fails_and_every_situation_occurs() -> None:
+def test_history_simulations_pass_and_hit_every_probe() -> None:
     probes = Counter[str]()
     for seed in range(100):
         if seed >= scaled(8) and all(probes[name] for name in HISTORY_PROBES):
             break
-        done = simulate_seed(seed, test_history=True)
-        assert done.failure is None, f"seed {seed}: {done.failure}\n{done.trace}"
-        probes.update(done.probes)
+        report = simulate_seed(seed, test_history=True)
+        assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
+        probes.update(report.probes)
     assert [name for name in HISTORY_PROBES if not probes[name]] == []
     assert set(+probes) <= set(PROBES)
 
 
 @pytest.mark.deep
-def test_the_command_gives_archives_to_every_eighth_seed() -> None:
+def test_simulate_command_enables_history_by_default_for_eighth_seed() -> None:
     def hash_of(*options: str) -> str:
-        done = CliRunner().invoke(main, ["simulate", "--seeds", "1", "--from", "7", "--jobs", "1", *options])
-        assert done.exit_code == 0, done.output
-        return done.stdout.split()[-1]
+        result = CliRunner().invoke(
+            main, ["simulate", "--seeds", "1", "--from", "7", "--jobs", "1", *options]
+        )
+        assert result.exit_code == 0, result.output
+        return result.stdout.split()[-1]
 
     assert hash_of() == hash_of("--history") != hash_of("--no-history")
 
 
 @pytest.mark.parametrize("shown", [None, BLUE, ObservedVersion(1, b"rod")])
-def test_a_wrong_version_is_noticed(model: HistoryModel, shown: ObservedVersion | None) -> None:
+def test_model_detects_wrong_version_in_point_in_time_read(
+    model: HistoryModel, shown: ObservedVersion | None
+) -> None:
     model.check_observed_version("n1", model.make_point_in_time_range("then", 15, 15), KEY, RED, 30)
     with pytest.raises(InvariantViolation, match="at then, not"):
         model.check_observed_version("n1", model.make_point_in_time_range("then", 15, 15), KEY, shown, 30)
 
 
-def test_members_must_agree_where_two_answers_are_possible(model: HistoryModel) -> None:
-    moment = model.make_point_in_time_range("then", 15, 25)
-    model.check_observed_version("n1", moment, KEY, BLUE, 30)
+def test_model_detects_members_that_disagree_about_ambiguous_point_in_time(model: HistoryModel) -> None:
+    point_in_time = model.make_point_in_time_range("then", 15, 25)
+    model.check_observed_version("n1", point_in_time, KEY, BLUE, 30)
     with pytest.raises(InvariantViolation, match="others"):
-        model.check_observed_version("n2", moment, KEY, RED, 30)
+        model.check_observed_version("n2", point_in_time, KEY, RED, 30)
 
 
-def test_a_purged_version_is_noticed_in_answers_and_files(model: HistoryModel) -> None:
+def test_model_detects_purged_version_in_responses_and_files(model: HistoryModel) -> None:
     model.record_purge(KEY, 25)
     model.check_observed_version(
         "n1", model.make_point_in_time_range("then", 15, 15), KEY, RED, 29
-    )  # asked before the purge had ended
+    )  # requested before the purge finished
     model.check_purged_values_erased("n1", b"..blue..")
     with pytest.raises(InvariantViolation, match="purged"):
         model.check_observed_version("n1", model.make_point_in_time_range("then", 15, 15), KEY, RED, 31)
@@ -105,7 +109,7 @@ def test_a_purged_version_is_noticed_in_answers_and_files(model: HistoryModel) -
         model.check_purged_values_erased("n1", b"..red..")
 
 
-def test_lists_must_say_that_something_is_missing(model: HistoryModel) -> None:
+def test_model_detects_wrong_version_lists_diffs_watch_events_and_deletions(model: HistoryModel) -> None:
     model.check_listed_versions("n1", KEY, [KeyVersionRecord(*BLUE)], 30, complete_after_ms=15)
     with pytest.raises(InvariantViolation, match="lists"):
         model.check_listed_versions("n1", KEY, [KeyVersionRecord(*BLUE)], 30, complete_after_ms=5)
@@ -123,7 +127,7 @@ def test_lists_must_say_that_something_is_missing(model: HistoryModel) -> None:
         model.check_listed_deletion("n1", KEY, 2, 30)
 
 
-def test_a_rollback_must_write_the_old_value_and_nothing_else(model: HistoryModel) -> None:
+def test_model_requires_rollback_to_restore_old_value_or_report_key_as_skipped(model: HistoryModel) -> None:
     rollback = PendingRollback(
         KEY.__eq__,
         model.make_point_in_time_range("then", 15, 15),
@@ -171,6 +175,6 @@ class GroupRemoved(HistorySimulation):
 
 
 @pytest.mark.parametrize("is_set_back_first", [True, False])
-def test_the_removal_of_a_group_ends_exactly_the_history_before_it(is_set_back_first: bool) -> None:
-    done = run_and_report(GroupRemoved(is_set_back_first=is_set_back_first))
-    assert done.failure is None, done.trace
+def test_group_removal_compacts_only_earlier_history_despite_clock_set_back(is_set_back_first: bool) -> None:
+    report = run_and_report(GroupRemoved(is_set_back_first=is_set_back_first))
+    assert report.failure is None, report.trace

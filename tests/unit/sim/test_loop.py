@@ -1,4 +1,4 @@
-"""Asyncio programs on the virtual event loop: time, order, pauses, and a death that leaves nothing behind."""
+"""Tests for ``VirtualLoop``: virtual time, timer order, pausing and killing."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def start(program: Coroutine[Any, Any, Any], rate: float = 1.0) -> tuple[SimWorl
     return world, loop
 
 
-def test_an_hour_takes_no_time_and_timers_keep_their_order() -> None:
+def test_timers_fire_in_deadline_order_in_virtual_time() -> None:
     seen: list[tuple[str, float]] = []
 
     async def sleeper(name: str, seconds: float) -> None:
@@ -38,7 +38,7 @@ def test_an_hour_takes_no_time_and_timers_keep_their_order() -> None:
     assert seen == [("early", 60), ("late", 3600)]
 
 
-def test_a_clock_has_its_own_rate() -> None:
+def test_clock_rate_scales_loop_time_relative_to_world_time() -> None:
     async def program() -> None:
         await virtually(2)
 
@@ -48,7 +48,7 @@ def test_a_clock_has_its_own_rate() -> None:
     assert loop.to_world_ms(2.0) == pytest.approx(1_000)
 
 
-def test_timeouts_locks_and_executors_work() -> None:
+def test_virtual_loop_supports_asyncio_timeout_lock_and_to_thread() -> None:
     seen: list[object] = []
 
     async def program() -> None:
@@ -66,7 +66,7 @@ def test_timeouts_locks_and_executors_work() -> None:
     assert seen == [7, "done"]
 
 
-def test_a_program_that_only_yields_gets_on_in_time() -> None:
+def test_virtual_time_advances_while_task_spins_on_sleep_zero() -> None:
     async def program() -> None:
         loop = asyncio.get_running_loop()
         while loop.time() < 0.01:  # noqa: ASYNC110
@@ -77,7 +77,7 @@ def test_a_program_that_only_yields_gets_on_in_time() -> None:
     assert world.executed_event_count < 2_000
 
 
-def test_while_it_is_paused_nothing_happens_and_nothing_is_lost() -> None:
+def test_paused_loop_defers_due_timer_until_resumed() -> None:
     seen: list[float] = []
 
     async def program() -> None:
@@ -94,7 +94,7 @@ def test_while_it_is_paused_nothing_happens_and_nothing_is_lost() -> None:
     assert seen == [pytest.approx(3_000, abs=1)]
 
 
-def test_a_killed_process_does_nothing_more() -> None:
+def test_killed_loop_closes_without_finishing_task_or_its_async_cleanup() -> None:
     seen: list[str] = []
 
     async def program() -> None:
@@ -113,7 +113,7 @@ def test_a_killed_process_does_nothing_more() -> None:
     assert loop.is_closed()
 
 
-def test_an_exception_in_a_callback_ends_the_simulation() -> None:
+def test_callback_exception_propagates_out_of_simulation() -> None:
     world = SimWorld(0)
     VirtualLoop(world).call_soon(lambda: 1 / 0)
     with pytest.raises(ZeroDivisionError):

@@ -1,4 +1,4 @@
-"""Seeds in which members change: which those are, and that the rest is as it would be without."""
+"""Tests for simulated membership changes, and the plans that include them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftkv.sim.run import Simulation
 from raftkv.sim.world.world import SimWorld
 
 
-def test_some_seeds_have_spares_and_damage_nothing() -> None:
+def test_plans_with_spare_servers_have_membership_changes_and_no_bit_flips() -> None:
     plans = [maybe_add_spare_servers(draw_base_plan(Random(seed)), Random(seed)) for seed in range(200)]
     changing = [plan for plan in plans if plan.spare_count]
     assert 30 < len(changing) < 90
@@ -28,25 +28,25 @@ def test_some_seeds_have_spares_and_damage_nothing() -> None:
         assert plan.server_names[: plan.size] == plan.membership.voters
 
 
-def test_a_seed_without_spares_is_as_it_was_drawn() -> None:
+def test_maybe_add_spare_servers_leaves_most_plans_unchanged() -> None:
     plans = [draw_base_plan(Random(seed)) for seed in range(50)]
     assert sum(maybe_add_spare_servers(plan, Random(seed)) is plan for seed, plan in enumerate(plans)) > 25
 
 
-def test_what_is_committed_last_counts() -> None:
-    one = Membership.from_voters("n1")
-    other = Membership.from_voters("n1", "n2")
+def test_safety_checker_uses_last_committed_membership_or_else_initial_membership() -> None:
+    one_voter = Membership.from_voters("n1")
+    two_voters = Membership.from_voters("n1", "n2")
     log = [
-        Entry(Index(1), Term(1), EntryKind.CONFIG, 0, encode_membership(one)),
-        Entry(Index(2), Term(1), EntryKind.CONFIG, 0, encode_membership(other)),
+        Entry(Index(1), Term(1), EntryKind.CONFIG, 0, encode_membership(one_voter)),
+        Entry(Index(2), Term(1), EntryKind.CONFIG, 0, encode_membership(two_voters)),
         Entry(Index(3), Term(1), EntryKind.NOOP, 0, b""),
     ]
-    assert SafetyChecker(SimWorld(0), {}, log, one).committed_membership == other
-    assert SafetyChecker(SimWorld(0), {}, log[:1], one).committed_membership == one
-    assert SafetyChecker(SimWorld(0), {}, [], other).committed_membership == other
+    assert SafetyChecker(SimWorld(0), {}, log, one_voter).committed_membership == two_voters
+    assert SafetyChecker(SimWorld(0), {}, log[:1], one_voter).committed_membership == one_voter
+    assert SafetyChecker(SimWorld(0), {}, [], two_voters).committed_membership == two_voters
 
 
-def test_every_change_is_drawn() -> None:
+def test_random_membership_changes_cover_add_promote_remove_and_update() -> None:
     random = Random(1)
     names = [NodeId("n1"), NodeId("n2")]
     drawn = {type(draw_membership_change(random, names)).__name__ for _ in range(100)}
@@ -54,8 +54,8 @@ def test_every_change_is_drawn() -> None:
 
 
 @pytest.mark.deep
-def test_members_change_in_some_runs() -> None:
-    """... and clients are served by those who are members then: each run ends with that."""
+def test_simulations_with_spare_servers_change_membership_and_pass() -> None:
+    """Each run ends by checking that the final members serve clients."""
     seeds = [seed for seed in range(60) if Simulation(seed).plan.spare_count][:6]
     reports = [simulate_seed(seed) for seed in seeds]
     assert [report.failure for report in reports] == [None] * 6

@@ -1,4 +1,4 @@
-"""The simulator's second machine: it says what the real one says, and sees where that differs."""
+"""Tests for the simulator's reference model: it agrees with ``KvMachine``, and detects differences."""
 
 from __future__ import annotations
 
@@ -63,9 +63,9 @@ STEPS = (  # (cluster time, command): each changes something
     (109, encode_claim(b"q", b"r", 9, b"2")),
     (110, encode_keep_alive(9)),
     (120, encode_compact(4)),
-    (210, encode_tick()),  # the first lease ends
+    (210, encode_tick()),  # the first lease expires
     (220, encode_put(b"h", b"8", ttl_ms=500)),
-    (230, encode_put(b"h", b"9")),  # and with its key, that of its own
+    (230, encode_put(b"h", b"9")),  # overwriting the key also ends its implicit lease
     (240, encode_revoke(9)),
     (250, encode_once(format_sequenced_key(CLIENT, 1, 1), b"print", encode_increment(b"n", 1))),
     (260, encode_once(format_sequenced_key(CLIENT, 3, 3), b"print", encode_increment(b"n", 1))),
@@ -82,7 +82,7 @@ STEPS = (  # (cluster time, command): each changes something
 
 
 def played(steps: int) -> tuple[ReferenceModelChecker, KvMachine]:
-    """A reference that knows all of ``STEPS``, and a machine that has done the first of them."""
+    """Return a reference with all of ``STEPS``, and a machine that has applied only the first ``steps``."""
     reference = ReferenceModelChecker()
     whole = KvMachine()
     machine = KvMachine()
@@ -95,7 +95,7 @@ def played(steps: int) -> tuple[ReferenceModelChecker, KvMachine]:
 
 
 @pytest.mark.parametrize("steps", range(len(STEPS) + 1))
-def test_it_says_what_the_machine_says(steps: int) -> None:
+def test_reference_model_matches_state_machine_after_each_command(steps: int) -> None:
     reference, machine = played(steps)
     reference.check_machine("n1", steps, machine)
     reference.check_snapshot("n1", steps, machine.export())
@@ -113,7 +113,9 @@ def test_it_says_what_the_machine_says(steps: int) -> None:
         (13, encode_compact(5), "numbers"),
     ],
 )
-def test_what_differs_is_seen(steps: int, instead: bytes, what: str) -> None:
+def test_snapshot_check_names_part_of_state_that_differs_from_model(
+    steps: int, instead: bytes, what: str
+) -> None:
     reference, machine = played(steps)
     name = BatchId("n1", 1, steps + 1, steps + 1)
     machine.apply(STEPS[steps][0], machine.encode_batch(name, [instead]))
@@ -145,28 +147,30 @@ COSTLY = [
 
 @pytest.mark.parametrize("work_limit", range(0, 2 * cost.RANGE_COST + 150, 7))
 @pytest.mark.parametrize("together", [1, 3, len(COSTLY)])
-def test_it_knows_what_commands_cost(work_limit: int, together: int) -> None:
-    """... to the step, by themselves and with others in their entry."""
+def test_reference_model_matches_state_machine_under_varying_work_limits(
+    work_limit: int, together: int
+) -> None:
+    """The model must compute the exact cost of commands, both alone and sharing an entry."""
     reference = ReferenceModelChecker()
     machine = KvMachine()
-    beginning = [encode_level(FEATURE_LEVEL), encode_grant(1000, 7)]
-    entries = [[each] for each in beginning]
+    setup = [encode_level(FEATURE_LEVEL), encode_grant(1000, 7)]
+    entries = [[command] for command in setup]
     entries += [COSTLY[at : at + together] for at in range(0, len(COSTLY), together)]
     for position, commands in enumerate(entries):
-        machine.work_limit = 1000 if position < len(beginning) else work_limit
+        machine.work_limit = 1000 if position < len(setup) else work_limit
         data = machine.encode_batch(BatchId("n1", 1, position + 1, position + 1), commands)
         reference.check_and_record_batch_results(position, 10, data, machine.apply(10, data))
         reference.check_machine("n1", position + 1, machine)
 
 
-def test_a_change_that_differs_is_seen_at_once() -> None:
+def test_reference_model_detects_different_value_by_checksum() -> None:
     reference, machine = played(4)
     machine.apply(30, machine.encode_batch(BatchId("n1", 1, 5, 5), [encode_put(b"b", b"x", lease=9)]))
     with pytest.raises(InvariantViolation, match="checksum"):
         reference.check_machine("n1", 5, machine)
 
 
-def test_time_that_goes_back_is_seen() -> None:
+def test_reference_model_detects_cluster_time_going_backward() -> None:
     reference = ReferenceModelChecker()
     machine = KvMachine()
     first, second = (

@@ -1,4 +1,4 @@
-"""Seeds in which nodes stand for election with Paxos: they pass, and voters send candidates their logs."""
+"""Tests for simulations with Paxos elections, in which voters send their logs to candidates."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PROBES = ("log promised", "fault divergent_logs")
 
 @pytest.mark.deep
 @pytest.mark.parametrize("consensus", ["paxos", "mixed"])
-def test_no_seed_fails(consensus: str) -> None:
+def test_paxos_and_mixed_consensus_simulations_pass(consensus: str) -> None:
     hits = Counter[str]()
     for seed in range(scaled(30)):
         report = simulate_seed(seed, consensus=consensus)

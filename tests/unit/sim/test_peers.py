@@ -1,4 +1,4 @@
-"""The simulated links between processes."""
+"""Tests for the simulated peer transport."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from raftkv.consensus.types import Incarnation
 from raftkv.sim.run import Simulation
 
 
-def test_who_dismisses_a_peer_and_wants_it_again_is_linked_both_ways() -> None:
+def test_peer_dropped_for_wrong_incarnation_reconnects_once_allowed_again() -> None:
     sim = Simulation(next(seed for seed in range(100) if is_quiet(Simulation(seed))))
     for server in sim.servers.values():
         server.start()
@@ -25,5 +25,5 @@ def test_who_dismisses_a_peer_and_wants_it_again_is_linked_both_ways() -> None:
 
 
 def is_quiet(sim: Simulation) -> bool:
-    """Whether its nodes all start with a cluster."""
+    """Return whether the plan has three nodes, no spares and no bootstrap phase."""
     return sim.plan.size == 3 and not sim.plan.spare_count and not sim.plan.bootstrap_window_ms

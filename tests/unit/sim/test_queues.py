@@ -1,4 +1,4 @@
-"""Simulated stores with real producers and workers, whose queues are compared with a model."""
+"""Tests for queue simulations, which run real producers and workers and compare the queues with a model."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ from tools.shared_client.queue_run import PROBES, play
 from tools.shared_client.queue_stream import stream_jobs
 from tools.shared_client.queue_turns import take_turns
 
-# The tests of the mutants play the earlier seeds. Four seeds in a row have each kind of store.
+# The mutant tests run the earlier seeds. Four consecutive seeds cover each type of store.
 FIRST_SEED = 3
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_a_stream_of_jobs_shares_entries_and_keeps_its_order(seed: int) -> None:
+def test_streamed_jobs_share_log_entries_and_stay_in_order(seed: int) -> None:
     assert stream_jobs(seed).failure is None
 
 
 @pytest.mark.deep
-def test_no_seed_fails_and_every_situation_occurs() -> None:
+def test_queue_simulations_pass_and_hit_every_probe() -> None:
     probes = Counter[str]()
-    for played in count():
-        if played >= scaled(4) and all(probes[name] for name in PROBES):
+    for run_count in count():
+        if run_count >= scaled(4) and all(probes[name] for name in PROBES):
             break
-        assert played < scaled(4) + 50, f"never seen: {[name for name in PROBES if not probes[name]]}"
-        done = play(FIRST_SEED + played)
-        assert done.failure is None, f"seed {done.seed}: {done.failure}\n{done.trace}"
-        probes.update(done.probes)
+        assert run_count < scaled(4) + 50, f"never seen: {[name for name in PROBES if not probes[name]]}"
+        report = play(FIRST_SEED + run_count)
+        assert report.failure is None, f"seed {report.seed}: {report.failure}\n{report.trace}"
+        probes.update(report.probes)
 
 
 @pytest.mark.deep
 @pytest.mark.parametrize("seed", range(scaled(2)))
-def test_a_backlog_starves_no_other_queue(seed: int) -> None:
-    done = take_turns(seed)
-    assert done.failure is None, f"{done.failure}\n{done.trace}"
+def test_queue_with_backlog_does_not_starve_other_queues(seed: int) -> None:
+    report = take_turns(seed)
+    assert report.failure is None, f"{report.failure}\n{report.trace}"

@@ -1,4 +1,4 @@
-"""Each kind of run ends with a check that all members have returned to full health."""
+"""Tests for the check at the end of each simulation that all members have returned to full health."""
 
 from __future__ import annotations
 
@@ -31,16 +31,16 @@ QUIET = SimulationPlan(
 def test_only_members_that_cannot_repair_their_data_are_replaced(
     fault: str, repairs: bool, replacements: int
 ) -> None:
-    done = run_and_report(
+    report = run_and_report(
         Simulation(0, plan=replace(QUIET, fault_rates=((fault, 5.0),), repairs_corruption=repairs))
     )
-    assert done.failure is None, done.trace
-    assert done.probes[f"fault {fault}"]
-    assert done.probes["member replaced after the faults"] == replacements
+    assert report.failure is None, report.trace
+    assert report.probes[f"fault {fault}"]
+    assert report.probes["member replaced after the faults"] == replacements
 
 
 @pytest.mark.deep
-def test_an_ailment_in_a_sharded_store_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sharded_simulation_fails_if_member_stays_unhealthy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "raftkv.sim.run.find_health_problems", lambda server: ["it is ill"] * (server.name == "n21")
     )
@@ -49,7 +49,7 @@ def test_an_ailment_in_a_sharded_store_is_noticed(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.deep
-def test_a_small_archive_may_not_warn_without_a_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_history_simulation_fails_on_spurious_archive_space_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Archive, "_newest_evicted_change_age_ms", 1_000)
     plan = HistoryPlan(duration_ms=2_000.0, node_count=1, archive_limits_bytes=(SMALL_ARCHIVE_BYTES,))
     assert "lacks space for its history" in str(run_and_report(HistorySimulation(0, plan=plan)).failure)

@@ -1,4 +1,4 @@
-"""Nodes that repair damage: in scripts, and under the random faults of a seed."""
+"""Tests for corruption repair, in scripted scenarios and under random faults."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from tools.mutants.damage import SCENARIOS
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_a_scenario(name: str) -> None:
+def test_scripted_corruption_repair_scenarios_pass(name: str) -> None:
     for seed in range(scaled(6)):
-        played = SCENARIOS[name](seed)
-        assert played.failure is None, f"seed {seed}: {played.failure}\n{played.trace}"
+        report = SCENARIOS[name](seed)
+        assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
 
 
 def play_with_repairs(seed: int) -> SimulationReport:
-    """A random run in which bits flip often. In every other one, nodes also scrub their files."""
+    """Run a random simulation with frequent bit flips. With odd seeds, nodes also scrub their files."""
     plan = draw_base_plan(Random(f"repairs of {seed}"))
     faults = {**dict(plan.fault_rates), "flipped_bit": 6_000 / plan.duration_ms}
     plan = replace(
@@ -36,10 +36,10 @@ def play_with_repairs(seed: int) -> SimulationReport:
 
 
 @pytest.mark.deep
-def test_random_faults() -> None:
+def test_simulations_with_frequent_bit_flips_repair_corruption_and_pass() -> None:
     repairs = 0
     for seed in range(max(4, scaled(8))):
-        played = play_with_repairs(seed)
-        assert played.failure is None, f"seed {seed}: {played.failure}\n{played.trace}"
-        repairs += played.probes["damage repaired"]
+        report = play_with_repairs(seed)
+        assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
+        repairs += report.probes["damage repaired"]
     assert repairs

@@ -1,4 +1,4 @@
-"""Simulated stores whose real clients are shared by many tasks, whose calls go over WebSockets."""
+"""Tests for simulations in which many tasks share real clients, whose calls go over WebSockets."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from tests.support.scale import scaled
 from tools.shared_client.run import PROBES, has_websockets, play
 from tools.shared_client.transport import ANSWERED
 
-# These seeds have each kind of store, and each kind of proxy.
+# This many seeds cover each type of store and proxy.
 SEEDS = 5
 
 
 @pytest.mark.deep
-def test_no_seed_fails_and_every_situation_occurs() -> None:
+def test_shared_client_simulations_pass_and_hit_every_probe_and_outcome() -> None:
     probes = Counter[str]()
     outcomes = Counter[str]()
     for seed in count():
         if seed >= max(SEEDS, scaled(4)) and all(probes[name] for name in PROBES):
             break
         assert seed < scaled(4) + 100, f"never seen: {[name for name in PROBES if not probes[name]]}"
-        done = play(seed)
-        assert done.failure is None, f"seed {seed}: {done.failure}\n{done.trace}"
-        assert bool(done.probes[ANSWERED]) == has_websockets(seed), f"seed {seed}"
-        probes.update(done.probes)
-        outcomes.update(done.outcomes)
+        report = play(seed)
+        assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
+        assert bool(report.probes[ANSWERED]) == has_websockets(seed), f"seed {seed}"
+        probes.update(report.probes)
+        outcomes.update(report.outcomes)
     assert outcomes.keys() == {"ok", "fail", "unknown", "cancelled"}

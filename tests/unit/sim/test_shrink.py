@@ -1,4 +1,4 @@
-"""A failure with fewer faults: still the same failure, and nothing left that could go."""
+"""Tests for shrinking a failing simulation to a minimal set of faults that causes the same failure."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def numbers_in(report: SimulationReport) -> tuple[int, ...]:
 def fails_with(
     *needed: int, total: int = 40, failure: str = "Broken: by {}"
 ) -> tuple[SimulationReport, list[int]]:
-    """What shrinking makes of a run that fails whenever the ``needed`` faults strike; sizes it tried."""
+    """Shrink a run that fails given the ``needed`` faults. Return the result and each attempt's size."""
     tried: list[int] = []
 
     def play_only(seed: int, only: frozenset[int]) -> SimulationReport:
@@ -38,25 +38,24 @@ def fails_with(
     return shrink_failing_run(report(every, failure.format(every)), run_with_faults=play_only), tried
 
 
-def test_only_the_faults_that_matter_are_left() -> None:
+def test_shrinking_keeps_only_faults_needed_for_failure() -> None:
     for needed in ((), (1,), (40,), (7, 8), (3, 21, 40)):
         assert numbers_in(fails_with(*needed)[0]) == needed
 
 
-def test_few_runs_are_enough() -> None:
-    """The needed one among forty: a dozen runs or two, not forty."""
+def test_shrinking_isolates_one_of_40_faults_within_25_runs() -> None:
     for needed in range(1, 41):
         assert len(fails_with(needed)[1]) <= 25
 
 
-def test_another_failure_is_not_the_same() -> None:
+def test_shrinking_ignores_runs_that_fail_with_different_error() -> None:
     def play_only(seed: int, only: frozenset[int]) -> SimulationReport:
         return report(sorted(only), "Other: something else")
 
     assert numbers_in(shrink_failing_run(report((1, 2), "Broken: a"), run_with_faults=play_only)) == (1, 2)
 
 
-def test_it_gives_up_after_its_runs() -> None:
+def test_shrinking_stops_after_max_runs() -> None:
     runs = []
 
     def play_only(seed: int, only: frozenset[int]) -> SimulationReport:
@@ -69,7 +68,7 @@ def test_it_gives_up_after_its_runs() -> None:
 
 
 @pytest.mark.deep
-def test_a_run_keeps_its_faults_when_others_are_left_out() -> None:
+def test_run_with_fault_subset_injects_only_those_faults_unchanged() -> None:
     whole = simulate_seed(2)
     kept = whole.faults[::3]
     assert 0 < len(kept) < len(whole.faults)
@@ -78,27 +77,24 @@ def test_a_run_keeps_its_faults_when_others_are_left_out() -> None:
 
 
 @pytest.mark.deep
-def test_the_command_shows_the_seed_and_the_faults_that_are_enough() -> None:
-    """... and the end of the trace. With these faults alone, the seed fails again."""
-    mutant = next(each for each in MUTANTS if each.name == "fsync does nothing")
+def test_simulate_command_prints_failing_seed_and_reproducing_fault_subset() -> None:
+    mutant = next(candidate for candidate in MUTANTS if candidate.name == "fsync does nothing")
 
     # The run needs faults that can be left out.
     with mutant.applied():
-        failed = next(
-            each for each in map(simulate_seed, range(60)) if each.failure and len(each.faults) >= 5
-        )
-    seed = ["simulate", "--seeds", "1", "--from", str(failed.seed), "--no-history", "--jobs", "1"]
+        failed = next(run for run in map(simulate_seed, range(60)) if run.failure and len(run.faults) >= 5)
+    arguments = ["simulate", "--seeds", "1", "--from", str(failed.seed), "--no-history", "--jobs", "1"]
     with mutant.applied():
-        done = CliRunner().invoke(main, seed)
-        assert done.exit_code == 1
-        assert f"failing seeds: {failed.seed}" in done.stderr
-        assert re.search(r"^ *\d+\.\d{3} n\d", done.stdout, re.MULTILINE)
-        line = next(line for line in done.stdout.splitlines() if "--only" in line)
+        result = CliRunner().invoke(main, arguments)
+        assert result.exit_code == 1
+        assert f"failing seeds: {failed.seed}" in result.stderr
+        assert re.search(r"^ *\d+\.\d{3} n\d", result.stdout, re.MULTILINE)
+        line = next(line for line in result.stdout.splitlines() if "--only" in line)
         numbers = line.split("'")[1]
         assert len(numbers.split(",")) < len(failed.faults)
-        assert CliRunner().invoke(main, [*seed, "--only", numbers]).exit_code == 1
+        assert CliRunner().invoke(main, [*arguments, "--only", numbers]).exit_code == 1
 
 
-def test_only_is_for_one_seed() -> None:
+def test_only_option_requires_single_seed_and_numeric_fault_list() -> None:
     assert CliRunner().invoke(main, ["simulate", "--only", "1"]).exit_code == 2
     assert CliRunner().invoke(main, ["simulate", "--seeds", "1", "--only", "one"]).exit_code == 2

@@ -1,4 +1,4 @@
-"""What the simulator itself knows of snapshots: it must see when one is wrong, and when a start may fail."""
+"""Tests for the simulator's snapshot support: model checks, expected disk state, corruption and streams."""
 
 from __future__ import annotations
 
@@ -41,23 +41,23 @@ def meta(index: int, term: int = 1) -> SnapshotMeta:
 
 
 def entries(*terms: int) -> list[Entry]:
-    """From index 1."""
+    """Return entries with the given terms, starting at index 1."""
     return [Entry(Index(at), Term(term), EntryKind.NOOP, 0, b"") for at, term in enumerate(terms, start=1)]
 
 
-# -- the reference -----------------------------------------------------------------------------------------
+# -- Reference model --
 
 BATCHES = (
     (BatchId("n1", 1, 1, 1), [encode_put(b"a", b"1"), encode_put(b"b", b"2")]),
     (BatchId("n2", 1, 1, 1), [encode_put(b"a", b"3"), encode_delete(b"b")]),
-    (BatchId("n1", 1, 1, 1), [encode_put(b"a", b"1"), encode_put(b"b", b"2")]),  # again
+    (BatchId("n1", 1, 1, 1), [encode_put(b"a", b"1"), encode_put(b"b", b"2")]),  # a duplicate
     (BatchId("n1", 1, 2, 2), [encode_put(b"b", b"4")]),
     (BatchId("n2", 3, 1, 1), [encode_delete(b"c")]),
 )
 
 
 def played(batches: int) -> tuple[ReferenceModelChecker, KvMachine]:
-    """A reference that knows all of ``BATCHES``, and a machine that has applied the first of them."""
+    """Return a reference with all of ``BATCHES``, and a machine that has applied the first ``batches``."""
     reference = ReferenceModelChecker()
     whole = KvMachine()
     machine = KvMachine()
@@ -70,15 +70,15 @@ def played(batches: int) -> tuple[ReferenceModelChecker, KvMachine]:
 
 
 @pytest.mark.parametrize("batches", range(len(BATCHES) + 1))
-def test_an_image_is_what_the_log_leads_to(batches: int) -> None:
+def test_snapshot_matches_reference_model_after_each_batch(batches: int) -> None:
     reference, machine = played(batches)
     reference.check_machine("n1", batches, machine)
     reference.check_snapshot("n1", batches, machine.export())
 
 
 @pytest.mark.parametrize("batches", range(len(BATCHES)))
-def test_an_image_of_another_position_is_seen(batches: int) -> None:
-    """... but for one that differs by a batch that was dropped."""
+def test_model_detects_snapshot_that_is_one_batch_behind(batches: int) -> None:
+    """The exception is the duplicate batch, which changes nothing."""
     reference, machine = played(batches)
     if batches != 2:
         with pytest.raises(InvariantViolation, match="differs from the model"):
@@ -86,7 +86,7 @@ def test_an_image_of_another_position_is_seen(batches: int) -> None:
 
 
 @pytest.mark.parametrize("name", [BatchId("n1", 1, 3, 2), BatchId("n1", 1, 2, 1), BatchId("n1", 2, 2, 2)])
-def test_a_session_that_differs_is_seen(name: BatchId) -> None:
+def test_model_detects_snapshot_with_different_session(name: BatchId) -> None:
     reference, machine = played(3)
     machine.apply(0, machine.encode_batch(name, BATCHES[3][1]))
     with pytest.raises(InvariantViolation, match="differs from the model"):
@@ -94,17 +94,17 @@ def test_a_session_that_differs_is_seen(name: BatchId) -> None:
 
 
 @pytest.mark.parametrize("value", [b"5", b""])
-def test_a_value_that_differs_is_seen(value: bytes) -> None:
+def test_model_detects_snapshot_with_different_value(value: bytes) -> None:
     reference, machine = played(3)
     machine.apply(0, machine.encode_batch(BATCHES[3][0], [encode_put(b"b", value)]))
     with pytest.raises(InvariantViolation, match="differs from the model"):
         reference.check_snapshot("n1", 4, machine.export())
 
 
-# -- what a disk holds -------------------------------------------------------------------------------------
+# -- Expected disk state --
 
 
-def test_an_installed_snapshot_replaces_a_log_that_does_not_hold_its_end() -> None:
+def test_installed_snapshot_replaces_expected_log_only_if_its_last_entry_is_missing() -> None:
     durable = ExpectedDiskState(entries(1, 1, 2, 2, 2), entries=entries(1, 1, 1))
     durable.record_durable_writes([StorageWrite(None, (), meta(4, 2))])
     assert durable.entries == entries(1, 1, 2, 2)
@@ -112,7 +112,7 @@ def test_an_installed_snapshot_replaces_a_log_that_does_not_hold_its_end() -> No
     assert durable.entries == entries(1, 1, 2, 2), "what follows that entry stays"
 
 
-def test_a_log_must_not_rest_on_a_snapshot_that_is_not_durable() -> None:
+def test_log_write_is_backed_by_snapshot_only_once_snapshot_is_durable() -> None:
     durable = ExpectedDiskState(entries(1, 1, 1))
     write = StorageWrite(None, (), meta(2))
     assert not durable.is_backed_by_snapshot(write)
@@ -120,7 +120,7 @@ def test_a_log_must_not_rest_on_a_snapshot_that_is_not_durable() -> None:
     assert durable.is_backed_by_snapshot(write)
 
 
-def test_of_the_newest_two_snapshots_none_may_go() -> None:
+def test_pruning_check_requires_two_newest_snapshots_to_remain() -> None:
     durable = ExpectedDiskState(entries(*[1] * 9))
     for index in (4, 8, 6):
         durable.record_snapshot(meta(index))
@@ -130,14 +130,14 @@ def test_of_the_newest_two_snapshots_none_may_go() -> None:
         durable.record_snapshot_pruning(set(names[2:]))
 
 
-def test_a_start_from_a_snapshot_that_the_log_does_not_reach() -> None:
+def test_predicted_recovery_adopts_term_and_entries_of_snapshot_ahead_of_log() -> None:
     durable = ExpectedDiskState(entries(1, 2, 2), HardState(Term(1), N1), entries(1))
     assert durable.predict_recovery(None) == (HardState(Term(1), N1), entries(1))
     assert durable.predict_recovery(meta(1)) == (HardState(Term(1), N1), entries(1))
     assert durable.predict_recovery(meta(3, 2)) == (HardState(Term(2), None), entries(1, 2, 2))
 
 
-def test_a_start_uses_the_newest_sound_snapshot() -> None:
+def test_startup_check_requires_newest_intact_snapshot() -> None:
     durable = ExpectedDiskState(entries(*[1] * 9))
     for index in (4, 8):
         durable.record_snapshot(meta(index))
@@ -151,15 +151,15 @@ def test_a_start_uses_the_newest_sound_snapshot() -> None:
     ("floor", "dropped", "sound", "damaged", "must"),
     [
         (0, 0, [], [], True),
-        (0, 0, [], [8], True),  # the log is whole
+        (0, 0, [], [8], True),  # the log is complete
         (0, 4, [4], [8], True),
         (0, 4, [8], [4], True),
         (0, 4, [], [8], False),
-        (8, 0, [4], [8], False),  # the older one doesn't join the log
+        (8, 0, [4], [8], False),  # there is a gap between the older snapshot and the log
         (4, 0, [4], [8], True),
     ],
 )
-def test_when_a_start_must_succeed(
+def test_startup_needs_repair_unless_intact_snapshot_and_log_cover_all_entries(
     floor: int, dropped: int, sound: list[int], damaged: list[int], must: bool
 ) -> None:
     durable = ExpectedDiskState(
@@ -171,7 +171,7 @@ def test_when_a_start_must_succeed(
     assert not durable.can_start_without_repair(names, [*bad, "wal-1.log"])
 
 
-def test_a_start_that_was_interrupted_may_have_given_up_the_older_one() -> None:
+def test_older_snapshot_is_not_expected_as_fallback_after_interrupted_startup() -> None:
     durable = ExpectedDiskState(entries(*[1] * 9), removed_through_index=Index(4))
     names = [snapshot_file_name(meta(index)) for index in (4, 8)]
     assert durable.can_start_without_repair(names, names[1:])
@@ -179,11 +179,11 @@ def test_a_start_that_was_interrupted_may_have_given_up_the_older_one() -> None:
     assert not durable.can_start_without_repair(names, names[1:])
 
 
-# -- its files ---------------------------------------------------------------------------------------------
+# -- File corruption --
 
 
 def with_a_flipped_bit(seed: int) -> tuple[SimFileSystem, SnapshotStore]:
-    """Of a segment and two snapshots."""
+    """Create a WAL segment and two snapshots, and flip a bit in one of these files."""
     files = SimFileSystem(Random(seed))
     files.put_durable_file(DIRECTORY / "wal-1.log", b"durable")
     snapshots = SnapshotStore(files, DIRECTORY, OwningNode("5" * 16, N1))
@@ -195,15 +195,15 @@ def with_a_flipped_bit(seed: int) -> tuple[SimFileSystem, SnapshotStore]:
     return files, snapshots
 
 
-def test_any_durable_file_is_damaged() -> None:
+def test_random_bit_flip_can_hit_wal_segment_or_either_snapshot() -> None:
     hit = {tuple(with_a_flipped_bit(seed)[0].list_corrupt_files()) for seed in range(60)}
     assert hit == {("wal-1.log",), (snapshot_file_name(meta(4)),), (snapshot_file_name(meta(8)),)}
 
 
-def test_a_snapshot_is_damaged_until_it_is_set_aside() -> None:
+def test_corrupt_snapshot_counts_as_corruption_until_quarantined() -> None:
     newest = snapshot_file_name(meta(8))
     tried = map(with_a_flipped_bit, range(60))
-    files, snapshots = next(each for each in tried if each[0].list_corrupt_files() == [newest])
+    files, snapshots = next(candidate for candidate in tried if candidate[0].list_corrupt_files() == [newest])
     with pytest.raises(CorruptSnapshotError):
         snapshots.verify(meta(8))
     snapshots.quarantine(DIRECTORY / newest)
@@ -211,7 +211,7 @@ def test_a_snapshot_is_damaged_until_it_is_set_aside() -> None:
     assert not files.has_corruption
 
 
-def test_damage_that_was_removed_may_come_back() -> None:
+def test_deleted_corrupt_file_may_reappear_after_power_loss() -> None:
     came_back = set()
     for seed in range(20):
         files = SimFileSystem(Random(seed))
@@ -227,34 +227,34 @@ def test_damage_that_was_removed_may_come_back() -> None:
     assert came_back == {False, True}
 
 
-# -- the way of a stream -----------------------------------------------------------------------------------
+# -- Snapshot streams --
 
 
-def test_a_piece_comes_unless_its_connection_has_broken() -> None:
+def test_stream_chunk_arrives_unless_link_is_cut_or_connection_is_closed() -> None:
     world = SimWorld(0)
     plan = NetworkPlan(0.5, 0.5, 0.0, 0.0, True, 1.0, 10)
     network = SimNetwork(world, plan, [N1, N2], lambda *_: None, lambda *_: None)
-    came: list[str] = []
+    delivered: list[str] = []
     link = N1, N2
 
-    def carry(name: str) -> None:
-        network.send_stream_chunk(link, 0, 1.0, lambda: came.append(name))
+    def send_chunk(name: str) -> None:
+        network.send_stream_chunk(link, 0, 1.0, lambda: delivered.append(name))
 
-    carry("first")
+    send_chunk("first")
     world.run(100)
-    carry("cut on its way")
+    send_chunk("cut on its way")
     network.cut_links([link])
-    carry("cut before")
+    send_chunk("cut before")
     world.run(200)
     network.heal_links([link])
-    carry("of the old connection")
+    send_chunk("of the old connection")
     network.disconnect(N1, N2, [])
-    carry("of the old connection, too")
+    send_chunk("of the old connection, too")
     world.run(300)
-    network.send_stream_chunk(link, 1, 1.0, lambda: came.append("of the new connection"))
+    network.send_stream_chunk(link, 1, 1.0, lambda: delivered.append("of the new connection"))
     network.clog_links([link], 1000)
-    network.send_stream_chunk(link, 1, 1.0, lambda: came.append("clogged"))
+    network.send_stream_chunk(link, 1, 1.0, lambda: delivered.append("clogged"))
     world.run(500)
-    assert came == ["first", "of the new connection"]
+    assert delivered == ["first", "of the new connection"]
     world.run(1100)
-    assert came[-1] == "clogged"
+    assert delivered[-1] == "clogged"

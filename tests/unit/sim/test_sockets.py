@@ -1,4 +1,4 @@
-"""The faults of simulated sockets, as both ends of a connection see them."""
+"""Tests for simulated socket faults, as seen from both ends of a connection."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def connected(faults: SocketFaultRates | None) -> tuple[SimWorld, End, End]:
     return world, client, server
 
 
-def test_lost_data_ends_the_connection_at_both_ends() -> None:
+def test_lost_data_closes_connection_at_both_ends() -> None:
     world, client, server = connected(SocketFaultRates(lost=1.0))
     client.transport.write(b"request")
     world.run(200.0)
@@ -53,7 +53,7 @@ def test_lost_data_ends_the_connection_at_both_ends() -> None:
     assert max(client.ended_ms, server.ended_ms) < inf
 
 
-def test_late_data_arrives_after_its_sender_has_seen_the_end() -> None:
+def test_late_data_arrives_after_sender_sees_connection_close() -> None:
     world, client, server = connected(SocketFaultRates(late=1.0))
     client.transport.write(b"request")
     world.run(3 * MAX_LATE_DELIVERY_MS)
@@ -61,7 +61,7 @@ def test_late_data_arrives_after_its_sender_has_seen_the_end() -> None:
     assert client.ended_ms < server.received_ms < server.ended_ms < inf
 
 
-def test_delayed_data_keeps_its_order() -> None:
+def test_delayed_data_arrives_in_order_and_connection_stays_open() -> None:
     world, client, server = connected(SocketFaultRates(delayed=0.5, mean_delay_ms=1_000.0))
     for number in range(20):
         client.transport.write(bytes([number]))
@@ -71,7 +71,7 @@ def test_delayed_data_keeps_its_order() -> None:
     assert client.ended_ms == server.ended_ms == inf
 
 
-def test_a_killed_process_sends_nothing_more() -> None:
+def test_killed_process_closes_connection_without_sending_more_data() -> None:
     world, client, server = connected(None)
 
     async def say_goodbye() -> None:

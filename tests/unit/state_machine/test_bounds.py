@@ -1,4 +1,4 @@
-"""What one command, or one read of the history, may cost: there are bounds, and what they bound is right."""
+"""Tests for the limits on the bytes that a command reads, and on the lookback steps of a history read."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ VALUE = b"v" * 100
 
 @pytest.fixture
 def driven(monkeypatch: pytest.MonkeyPatch) -> Driven:
-    """With three keys, of which a command may read two."""
+    """A machine with three keys, and a read limit that fits two of them."""
     monkeypatch.setattr(cost, "MAX_READ_BYTES", 300)
     driven = Driven()
     for key in (b"a", b"b", b"c"):
@@ -36,36 +36,36 @@ def driven(monkeypatch: pytest.MonkeyPatch) -> Driven:
     return driven
 
 
-def test_a_transaction_that_reads_too_much_changes_nothing(driven: Driven) -> None:
+def test_transaction_over_read_limit_is_rejected_without_writing(driven: Driven) -> None:
     gets = [encode_get(key) for key in (b"a", b"b", b"c")]
     put = encode_put(b"new", b"")
-    refused = driven.do(encode_txn([], [put, *gets], []))
-    assert isinstance(refused, RejectedResult)
-    assert refused.reason is RejectionCode.ANSWER_TOO_LARGE
+    rejected = driven.do(encode_txn([], [put, *gets], []))
+    assert isinstance(rejected, RejectedResult)
+    assert rejected.reason is RejectionCode.ANSWER_TOO_LARGE
     assert driven.machine.store.get(b"new") is None
     assert isinstance(driven.do(encode_txn([], [put, *gets[:2]], [])), TxnResult)
     nested = encode_txn([], [gets[0], encode_txn([], gets[1:], [])], [])
     assert isinstance(driven.do(nested), RejectedResult)
 
 
-def test_a_range_ends_early(driven: Driven) -> None:
+def test_range_is_truncated_at_read_limit_and_reports_more(driven: Driven) -> None:
     result = driven.do(encode_txn([], [encode_range(b"", None, 10)], []))
-    (found,) = result.results
-    assert isinstance(found, RangeResult)
-    assert ([key for key, _ in found.items], found.more) == ([b"a", b"b"], True)
+    (page,) = result.results
+    assert isinstance(page, RangeResult)
+    assert ([key for key, _ in page.items], page.more) == ([b"a", b"b"], True)
 
 
-def test_the_operations_of_a_batch_share_it(driven: Driven) -> None:
+def test_operations_in_batch_share_read_limit(driven: Driven) -> None:
     gets = [encode_get(key) for key in (b"a", b"none", b"b", b"c")]
     result = driven.do(encode_batch_of([*gets, encode_put(b"new", b"")]))
-    kinds = [type(each) for each in result.results[:4]]
-    assert kinds == [GetResult, GetResult, GetResult, RejectedResult]
+    result_types = [type(operation_result) for operation_result in result.results[:4]]
+    assert result_types == [GetResult, GetResult, GetResult, RejectedResult]
     assert driven.machine.store.get(b"new") is not None
     assert isinstance(driven.do(encode_batch_of(gets[:3])).results[2], GetResult), "each command anew"
 
 
 @pytest.mark.parametrize("steps", [1, 2, 3, 16])
-def test_a_key_that_changed_often_is_known_at_each_revision(
+def test_get_at_revision_returns_every_version_regardless_of_lookback_limit(
     monkeypatch: pytest.MonkeyPatch, steps: int
 ) -> None:
     monkeypatch.setattr(history, "_MAX_LOOKBACK_STEPS", steps)

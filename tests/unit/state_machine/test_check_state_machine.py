@@ -1,4 +1,4 @@
-"""``raftkv.testing.check_state_machine``."""
+"""Tests for ``raftkv.testing.check_state_machine``."""
 
 from __future__ import annotations
 
@@ -70,11 +70,11 @@ class IntegerKeysInJson(Pickled):
 
 
 @pytest.mark.parametrize("factory", [Words, WithLock, Pickled])
-def test_correct_state_machine_passes(factory: Any) -> None:
+def test_deterministic_machine_with_complete_snapshot_passes_check(factory: Any) -> None:
     check_state_machine(factory, COMMANDS, ignore=["times_ms"])
 
 
-def test_forgotten_field_is_reported_even_if_no_result_depends_on_it() -> None:
+def test_field_missing_from_snapshot_is_reported_even_if_results_match() -> None:
     with pytest.raises(AssertionError, match=r"command 1 .*'times_ms' is \[\] instead of \[1000\]"):
         check_state_machine(Words, COMMANDS)
 
@@ -89,7 +89,7 @@ def test_forgotten_field_is_reported_even_if_no_result_depends_on_it() -> None:
         (IntegerKeysInJson, "round trip .*attribute 'rows'"),
     ],
 )
-def test_first_difference_is_reported(factory: Any, message: str) -> None:
+def test_check_reports_nondeterminism_and_faulty_snapshot_restore(factory: Any, message: str) -> None:
     with pytest.raises(AssertionError, match=message):
         check_state_machine(factory, COMMANDS, ignore=["times_ms"])
 
@@ -102,7 +102,7 @@ def test_sys_exit_is_reported_as_failure(method: str) -> None:
 
 
 @pytest.mark.parametrize("commands", [["one"], b"one"])
-def test_commands_must_be_bytes(commands: Any) -> None:
+def test_commands_other_than_list_of_bytes_raise_type_error(commands: Any) -> None:
     with pytest.raises(TypeError, match="must be a list of bytes"):
         check_state_machine(Words, commands)
 

@@ -1,4 +1,4 @@
-"""The bytes of commands and batches: they are in logs on disk, so they never change."""
+"""Tests for the encoding of commands and batches, which is stored in logs and must never change."""
 
 from __future__ import annotations
 
@@ -47,13 +47,13 @@ GOLDEN = {
 
 
 @pytest.mark.parametrize("name", GOLDEN)
-def test_golden_bytes(name: str) -> None:
+def test_put_and_delete_encode_to_and_decode_from_golden_bytes(name: str) -> None:
     command, golden = GOLDEN[name]
     assert encode(command) == bytes.fromhex(golden)
     assert decode(bytes.fromhex(golden)) == command
 
 
-def test_golden_bytes_of_batches() -> None:
+def test_batches_encode_to_golden_bytes() -> None:
     commands = [encode(Delete(b"a")), encode(Put(b"b", b""))]
     assert encode_batch(BatchId("n1", 7, 300, 299), commands, 25_000) == bytes.fromhex(
         "97 03 a26e31 07 cd012c cd012b cd61a8 92 c406 93 02 c40161 c0 c40b 97 01 c40162 c400 c0 c0 00 00"
@@ -61,7 +61,7 @@ def test_golden_bytes_of_batches() -> None:
     assert encode_batch(BatchId("n1", 1, 1, 1), [], 1) == bytes.fromhex("97 03 a26e31 01 01 01 01 90")
 
 
-def test_numbers_on_disk_stay_what_they_are() -> None:
+def test_persisted_condition_kind_values_are_unchanged() -> None:
     assert {kind.name: kind.value for kind in ConditionKind} == {
         "EXISTS": 1,
         "REVISION_IN": 2,
@@ -105,17 +105,22 @@ def test_numbers_on_disk_stay_what_they_are() -> None:
     ],
     ids=["commands", "etcd", "imports", "steps", "results"],
 )
-def test_tags_on_disk_stay_what_they_are(union: Any, tags: str) -> None:
+def test_persisted_command_and_result_tags_are_unchanged(union: Any, tags: str) -> None:
     """A new command or result gets a new tag, and needn't be listed here."""
     assert {f"{kind.__name__}={kind.__struct_config__.tag}" for kind in get_args(union)} >= set(tags.split())
 
 
-def test_a_batch_comes_back_as_it_went() -> None:
+def test_batch_fields_survive_encode_decode_round_trip() -> None:
     batch = BatchId("node-3", 2**40, 2**33, 2**33 - 5)
     commands = [encode_put(b"%d" % i, b"x" * i) for i in range(100)]
     for wall_ms in (0, 1_800_000_000_000):
-        found = decode_batch(encode_batch(batch, commands, 77, wall_ms))
-        assert (found.id, found.work_limit, found.commands, found.wall_ms) == (batch, 77, commands, wall_ms)
+        decoded = decode_batch(encode_batch(batch, commands, 77, wall_ms))
+        assert (decoded.id, decoded.work_limit, decoded.commands, decoded.wall_ms) == (
+            batch,
+            77,
+            commands,
+            wall_ms,
+        )
 
 
 @pytest.mark.parametrize(
@@ -145,12 +150,12 @@ def test_a_batch_comes_back_as_it_went() -> None:
     ],
     ids=repr,
 )
-def test_what_is_no_batch_is_refused(value: object) -> None:
+def test_decode_batch_rejects_wrong_structure_or_field_types(value: object) -> None:
     with pytest.raises(ValueError, match=r"batch"):
         decode_batch(msgpack.packb(value))
 
 
-def test_a_batch_with_more_behind_it_is_refused() -> None:
+def test_decode_batch_rejects_trailing_bytes_and_truncated_input() -> None:
     data = encode_batch(BatchId("n1", 1, 1, 1), [encode_delete(b"a")])
     for junk in (b"\x00", b"\xc1", data):
         with pytest.raises(ValueError, match=r"not a batch"):

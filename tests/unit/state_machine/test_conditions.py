@@ -1,4 +1,4 @@
-"""What each condition requires of a key, for writes and for reads."""
+"""Tests for existence and revision conditions on puts, deletes and reads."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftkv.state_machine.commands.results import ConditionNotMet, DeleteResult,
 from raftkv.state_machine.engine.machine import KvMachine
 from tests.support.state_machine.encoded import encode_delete, encode_put
 
-# The key is absent (0) or was put second (2): condition -> does it hold then?
+# Whether each condition is met, by the key's mod revision (0 if the key is absent).
 TABLE = [
     (Condition(ConditionKind.EXISTS), {0: False, 2: True}),
     (Condition(ConditionKind.ABSENT), {0: True, 2: False}),
@@ -28,7 +28,7 @@ CASES = [(condition, at, expected) for condition, row in TABLE for at, expected 
 
 
 def machine_with_key_at(revision: int) -> KvMachine:
-    """``b"k"`` is at ``revision``, 0 or 2; the store is at 2 or 3 then."""
+    """Return a machine at revision 2 in which ``b"k"`` has mod revision ``revision``: 2, or 0 if absent."""
     machine = KvMachine()
     machine.store.put(b"other", b"", None)
     machine.store.put(b"k" if revision else b"other", b"old", None)
@@ -43,7 +43,9 @@ def execute(machine: KvMachine, command: bytes) -> object:
 
 
 @pytest.mark.parametrize(("condition", "at", "expected"), CASES)
-def test_put(condition: Condition, at: int, expected: bool) -> None:
+def test_conditional_put_writes_only_if_condition_is_met(
+    condition: Condition, at: int, expected: bool
+) -> None:
     machine = machine_with_key_at(at)
     before = machine.store.get(b"k")
     result = execute(machine, encode_put(b"k", b"new", None, condition))
@@ -58,7 +60,9 @@ def test_put(condition: Condition, at: int, expected: bool) -> None:
 
 
 @pytest.mark.parametrize(("condition", "at", "expected"), CASES)
-def test_delete(condition: Condition, at: int, expected: bool) -> None:
+def test_conditional_delete_removes_key_only_if_condition_is_met(
+    condition: Condition, at: int, expected: bool
+) -> None:
     machine = machine_with_key_at(at)
     result = execute(machine, encode_delete(b"k", condition))
     if not expected:
@@ -70,5 +74,7 @@ def test_delete(condition: Condition, at: int, expected: bool) -> None:
 
 
 @pytest.mark.parametrize(("condition", "at", "expected"), CASES)
-def test_a_read(condition: Condition, at: int, expected: bool) -> None:
+def test_condition_is_met_matches_truth_table_for_absent_and_present_key(
+    condition: Condition, at: int, expected: bool
+) -> None:
     assert condition.is_met(at) is expected

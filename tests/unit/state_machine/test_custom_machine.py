@@ -1,4 +1,4 @@
-"""A guest: a machine of somebody else's, replicated beside the keys."""
+"""Tests for ``CompositeMachine``, which replicates a custom state machine alongside the key-value store."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from tests.support.state_machine.words import Words
 
 
 class Host:
-    """A machine with a log of its own."""
+    """Applies commands to a ``CompositeMachine``, one per batch."""
 
-    def __init__(self, guest: CustomStateMachine) -> None:
-        self.machine = CompositeMachine(guest)
+    def __init__(self, custom: CustomStateMachine) -> None:
+        self.machine = CompositeMachine(custom)
         self.seq = 0
 
     def do(self, command: bytes, time_ms: int = 5) -> object:
@@ -35,8 +35,8 @@ class Host:
         return applied.results[0]
 
 
-def copy(source: CompositeMachine, guest: CustomStateMachine) -> CompositeMachine:
-    other = CompositeMachine(guest)
+def copy(source: CompositeMachine, custom: CustomStateMachine) -> CompositeMachine:
+    other = CompositeMachine(custom)
     restoring = other.create_restorer()
     for chunk in source.export():
         restoring.feed(chunk)
@@ -44,7 +44,7 @@ def copy(source: CompositeMachine, guest: CustomStateMachine) -> CompositeMachin
     return other
 
 
-def test_commands_of_both_kinds_are_applied_in_one_order() -> None:
+def test_custom_commands_interleave_with_puts_and_see_monotonic_time() -> None:
     words = Words()
     host = Host(words)
     assert host.do(encode_custom(b"one"), time_ms=7) == CustomResult(1)
@@ -54,7 +54,7 @@ def test_commands_of_both_kinds_are_applied_in_one_order() -> None:
     assert words.times_ms == [7, 7]  # time never goes back
 
 
-def test_a_refusal_is_the_answer_and_changes_nothing() -> None:
+def test_rejected_custom_command_returns_malformed_result_and_changes_nothing() -> None:
     words = Words()
     host = Host(words)
     host.do(encode_custom(b"one"))
@@ -62,19 +62,19 @@ def test_a_refusal_is_the_answer_and_changes_nothing() -> None:
     assert words.words == ["one"]
 
 
-def test_under_an_idempotency_key_a_command_is_applied_once() -> None:
+def test_custom_commands_support_idempotency_keys_and_batches() -> None:
     words = Words()
     host = Host(words)
-    once = encode_once("payment", b"fingerprint", encode_custom(b"one"))
-    assert host.do(once) == host.do(once) == CustomResult(1)
-    refused = encode_once("another", b"fingerprint", encode_custom(b"one"))
-    assert host.do(refused) == host.do(refused) == MalformedResult("'one' is there already")
+    idempotent = encode_once("payment", b"fingerprint", encode_custom(b"one"))
+    assert host.do(idempotent) == host.do(idempotent) == CustomResult(1)
+    rejected = encode_once("another", b"fingerprint", encode_custom(b"one"))
+    assert host.do(rejected) == host.do(rejected) == MalformedResult("'one' is there already")
     batch = host.do(encode_batch_of([encode_custom(b"two"), encode_put(b"k", b"v")]))
     assert getattr(batch, "results", None) == (CustomResult(2), PutResult(1, 1))
 
 
 @pytest.mark.parametrize("result", [[b"one"], 1.5, 1 << 63])
-def test_a_result_that_could_not_be_kept_is_a_bug(result: Any) -> None:
+def test_unsupported_custom_result_raises_custom_machine_error(result: Any) -> None:
     class Bad(Words):
         def apply(self, time_ms: int, command: bytes) -> int:
             return result  # type: ignore[no-any-return]
@@ -84,7 +84,7 @@ def test_a_result_that_could_not_be_kept_is_a_bug(result: Any) -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 30_000])
-def test_a_snapshot_holds_both_and_replaces_what_the_guest_was(count: int) -> None:
+def test_snapshot_restores_keys_and_replaces_custom_state(count: int) -> None:
     words = Words()
     host = Host(words)
     host.do(encode_put(b"k", b"v"))
@@ -97,7 +97,7 @@ def test_a_snapshot_holds_both_and_replaces_what_the_guest_was(count: int) -> No
     assert list(copied.export()) == list(host.machine.export())
 
 
-def test_what_is_applied_while_a_snapshot_is_read_is_not_in_it() -> None:
+def test_snapshot_excludes_custom_commands_applied_after_export_starts() -> None:
     words = Words()
     host = Host(words)
     host.do(encode_custom(b"one"))
@@ -111,7 +111,7 @@ def test_what_is_applied_while_a_snapshot_is_read_is_not_in_it() -> None:
     assert other.words == ["one"]
 
 
-def test_snapshots_with_and_without_a_guest_are_told_apart() -> None:
+def test_restore_fails_if_only_snapshot_or_only_node_has_custom_machine() -> None:
     host = Host(Words())
     plain = KvMachine()
     host.do(encode_put(b"k", b"v"))
@@ -132,7 +132,7 @@ def test_snapshots_with_and_without_a_guest_are_told_apart() -> None:
         [7],
     ],
 )
-def test_a_guest_that_is_not_whole_is_refused(chunks: list[object]) -> None:
+def test_malformed_custom_state_chunks_are_rejected_without_changing_state(chunks: list[object]) -> None:
     words = Words()
     words.words = ["before"]
     restoring = CompositeMachine(words).create_restorer()
@@ -165,7 +165,7 @@ def test_restore_that_returns_new_instance_is_an_error() -> None:
         copy(CompositeMachine(Words()), Factory())
 
 
-def test_nothing_is_restored_from_half_a_snapshot() -> None:
+def test_incomplete_snapshot_raises_and_leaves_custom_state_unchanged() -> None:
     host = Host(Words())
     words = Words()
     words.words = ["before"]

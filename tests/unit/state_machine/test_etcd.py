@@ -1,4 +1,4 @@
-"""etcd's commands in the state machine. ``tests/system/etcd`` compares their results with etcd's."""
+"""Tests for etcd commands and imports. ``tests/system/etcd`` compares the results with real etcd."""
 
 from __future__ import annotations
 
@@ -65,13 +65,12 @@ def change(revision: int, key: bytes, lease: int = 0) -> tuple[int, bytes, bytes
 def damaged(random: Random, value: Any) -> Any:
     if random.random() < 0.03:
         return random.choice(ODD)
-    return [damaged(random, each) for each in value] if isinstance(value, list) else value
+    return [damaged(random, element) for element in value] if isinstance(value, list) else value
 
 
 @pytest.mark.deep
 @pytest.mark.parametrize("seed", range(20))
-def test_any_command_leaves_a_state_that_can_be_restored(seed: int) -> None:
-    """... and a node that was restored continues like the others."""
+def test_restored_machine_matches_original_after_each_fuzzed_etcd_command(seed: int) -> None:
     random = Random(seed)
     driven = Driven()
     driven.do(encoded(part(driven, BeginImport())))
@@ -102,24 +101,24 @@ def test_any_command_leaves_a_state_that_can_be_restored(seed: int) -> None:
         assert chunks_of(copy) == chunks_of(driven.machine)
 
 
-def test_automatic_lease_ids_skip_those_of_etcd() -> None:
+def test_generated_lease_ids_skip_ids_granted_through_etcd_api() -> None:
     driven = Driven()
     driven.do(encoded(EtcdGrant(MAX_CLIENT_CHOSEN_ID + 1, 500)))
     driven.do(encode_grant(500, MAX_CLIENT_CHOSEN_ID))
     assert driven.do(encode_grant(500)).lease == MAX_CLIENT_CHOSEN_ID + 2
 
 
-def test_an_import_excludes_writes_of_the_same_batch() -> None:
+def test_begin_import_rejects_put_in_same_batch_and_premature_finish() -> None:
     driven = Driven()
     commands = [encoded(part(driven, BeginImport())), encode_put(b"k", b"")]
     applied = driven.machine.apply(0, driven.machine.encode_batch(BatchId("n2", 1, 1, 1), commands))
     assert applied.results[1].reason == RejectionCode.IMPORTING
     assert isinstance(
         driven.do(encoded(EtcdImport(WILDCARD_IMPORT_ID, 1, FinishImport()))), RejectedResult
-    )  # it is incomplete
+    )  # the import is incomplete
 
 
-def test_parts_are_applied_once_and_leases_wait() -> None:
+def test_import_parts_are_idempotent_and_lease_ttls_start_when_import_finishes() -> None:
     driven = Driven()
     for content in (
         BeginImport(),
@@ -138,7 +137,7 @@ def test_parts_are_applied_once_and_leases_wait() -> None:
         assert len(driven.machine.store) == keys
 
 
-def test_the_history_begins_when_an_import_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timeline_starts_at_revision_and_time_when_import_finishes(monkeypatch: pytest.MonkeyPatch) -> None:
     driven = Driven()
     monkeypatch.setattr(driven.machine, "wall_clock", lambda: driven.time_ms)
     for content in (BeginImport(), ImportChanges([change(7, b"a")]), FollowImport(), FinishImport()):
@@ -148,7 +147,9 @@ def test_the_history_begins_when_an_import_ends(monkeypatch: pytest.MonkeyPatch)
     assert (timeline.start_after_revision, timeline.history_start_ms) == (7, driven.time_ms)
 
 
-def test_an_imported_history_may_be_longer_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_imported_history_may_exceed_change_limit_until_later_writes_trim_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(history, "MAX_CHANGES", 20)
     monkeypatch.setattr(history, "BLOCK_BYTES", 500)
     driven = Driven()
@@ -161,13 +162,13 @@ def test_an_imported_history_may_be_longer_for_a_while(monkeypatch: pytest.Monke
         driven.do(encode_put(b"k", b""))
         lengths.append(len(driven.machine.store.history))
     assert (lengths[15], max(lengths) < 230, lengths[-1] < 30) == (216, True, True)
-    founded = KvMachine().create_restorer()
+    restorer = KvMachine().create_restorer()
     for chunk in convert_for_new_cluster(chunks_of(driven.machine), driven.machine.store.revision + 10):
-        founded.feed(chunk)
-    assert not founded.finish().etcd.to_snapshot_values()
+        restorer.feed(chunk)
+    assert not restorer.finish().etcd.to_snapshot_values()
 
 
-def test_watchers_learn_that_a_revision_came_in_parts() -> None:
+def test_watcher_gets_compacted_error_if_import_extends_delivered_revision() -> None:
     driven = Driven()
     driven.do(encoded(part(driven, BeginImport())))
     watcher = WatchHub(driven.machine.store, lambda wake: wake()).watch_range(b"a", None, None, lambda: None)
@@ -178,26 +179,26 @@ def test_watchers_learn_that_a_revision_came_in_parts() -> None:
         watcher.pull()
 
 
-def test_a_range_counts_with_the_changes_of_its_transaction_or_at_its_revision() -> None:
+def test_txn_range_count_reflects_earlier_txn_writes_unless_revision_is_given() -> None:
     driven = Driven()
     for key in (b"a", b"b", b"c"):
         driven.do(encode_put(key, b""))
-    then = driven.machine.store.revision
+    past_revision = driven.machine.store.revision
     driven.do(encode_put(b"gone again", b""))
     driven.do(encoded(EtcdDelete(b"g", b"h")))
-    ranges = [EtcdRange(b"a", b"z", revision=revision) for revision in (0, then)]
-    done = driven.do(encoded(EtcdTxn([], [EtcdDelete(b"a", b"c"), *ranges], [])))
-    assert [each.count for each in done.results] == [2, 1, 3]
+    ranges = [EtcdRange(b"a", b"z", revision=revision) for revision in (0, past_revision)]
+    txn_result = driven.do(encoded(EtcdTxn([], [EtcdDelete(b"a", b"c"), *ranges], [])))
+    assert [result.count for result in txn_result.results] == [2, 1, 3]
 
 
 @pytest.mark.parametrize(
     ("keys", "ttl_ms", "with_previous"),
     [(4_950, 0, False), (2_100, 1_000, False), (3_300, 0, True), (1_750, 1_000, True)],
 )
-def test_the_documented_numbers_of_keys_are_deleted_at_once(
+def test_range_delete_work_budget_matches_documented_key_counts(
     keys: int, ttl_ms: int, with_previous: bool
 ) -> None:
-    """A hundredth of them, with a hundredth of the budget."""
+    """Both the key counts and the work budget are scaled down by a factor of 100."""
     driven = Driven()
     driven.machine.work_limit //= 100
     for number in range(keys + 100):
@@ -208,16 +209,16 @@ def test_the_documented_numbers_of_keys_are_deleted_at_once(
     assert driven.do(encoded(EtcdDelete(b"session/00100", b"t", with_previous))).count == keys
 
 
-def test_only_accounts_change_during_an_import_and_take_no_revision() -> None:
+def test_import_allows_only_account_writes_and_they_do_not_advance_revision() -> None:
     driven = Driven()
     user = b"\0auth/user/ada"
     counter = b"\0auth/changes"
     driven.do(encoded(part(driven, BeginImport())))
     driven.do(encoded(part(driven, ImportChanges([change(2, b"a")]))))
     lagging = restored(driven.machine)
-    noted = []
+    notified_items = []
     hub = WatchHub(lagging.store, lambda work: None)
-    hub.set_key_subscription(counter, lambda: noted.append(lagging.store.get(user)))
+    hub.set_key_subscription(counter, lambda: notified_items.append(lagging.store.get(user)))
     for value in (b"1", b"2", b"3"):
         assert driven.do(
             encode_txn([], [encode_put(user, value), encode_increment(counter, 1)], [])
@@ -227,9 +228,9 @@ def test_only_accounts_change_during_an_import_and_take_no_revision() -> None:
             assert driven.do(encode_txn([], then, otherwise)).reason == RejectionCode.IMPORTING
     store = driven.machine.store
     assert (store.revision, len(store.history), store.get(counter).value) == (2, 1, b"3")
-    restoring = lagging.create_restorer()  # a follower that gets them in a snapshot notices them, too
+    restoring = lagging.create_restorer()  # installing a snapshot also notifies subscribers
     for chunk in chunks_of(driven.machine):
         restoring.feed(chunk)
     restoring.finish()
     hub.poll_changes()
-    assert [item.value for item in noted] == [b"3"]
+    assert [item.value for item in notified_items] == [b"3"]

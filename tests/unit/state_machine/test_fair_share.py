@@ -1,4 +1,4 @@
-"""No user fills a replicated table, or has access to the idempotency keys of another."""
+"""Tests for per-user quotas on replicated tables, and for the isolation of users' idempotency keys."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def do(driven: Driven, user: str, command: bytes) -> Any:
 
 
 def taken(driven: Driven, user: str, way: str) -> int:
-    """How much more the user gets."""
+    """Return how many more commands of type ``way`` the user can apply before one is rejected."""
     for count in range(2 * ROOM):
         result = do(driven, user, WAYS[way](driven.seq))
         if isinstance(result.results[0] if isinstance(result, BatchResult) else result, RejectedResult):
@@ -84,7 +84,9 @@ def founded(machine: KvMachine) -> KvMachine:
 
 @pytest.mark.parametrize("past", [lambda machine: machine, restored, founded])
 @pytest.mark.parametrize("way", WAYS)
-def test_each_user_leaves_half_of_the_rest(way: str, past: Callable[[KvMachine], KvMachine]) -> None:
+def test_each_user_may_fill_only_half_of_remaining_table_capacity(
+    way: str, past: Callable[[KvMachine], KvMachine]
+) -> None:
     driven = Driven()
     assert taken(driven, "greedy", way) == pytest.approx(ROOM / 2, abs=1)
     driven.machine = past(driven.machine)
@@ -97,11 +99,11 @@ def test_each_user_leaves_half_of_the_rest(way: str, past: Callable[[KvMachine],
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_without_credentials_the_whole_table_is_used(way: str) -> None:
+def test_commands_without_user_may_fill_whole_table(way: str) -> None:
     assert taken(Driven(), NO_USER, way) == pytest.approx(ROOM, abs=2)
 
 
-def test_settled_writes_are_given_back_to_their_user() -> None:
+def test_released_write_results_no_longer_count_toward_quota() -> None:
     driven = Driven()
     for seq in range(1, 2 * ROOM):
         assert (
@@ -111,8 +113,8 @@ def test_settled_writes_are_given_back_to_their_user() -> None:
     assert taken(driven, "bob", "writes of a client") == pytest.approx(ROOM / 2, abs=1)
 
 
-def test_a_user_only_counts_for_its_own_command() -> None:
-    """Else a replica that has loaded a snapshot in between would differ."""
+def test_lease_granted_without_user_is_not_charged_to_previous_user() -> None:
+    """Otherwise, a replica that loaded a snapshot between the two commands would diverge."""
     driven = Driven()
     do(driven, "ada", encode_grant(1000))
     driven.do(encode_grant(1000))
@@ -120,7 +122,7 @@ def test_a_user_only_counts_for_its_own_command() -> None:
     assert (shares["ada"], shares.total_usage) == (1, 2)
 
 
-def test_a_lease_counts_for_its_user_until_it_ends() -> None:
+def test_lease_is_charged_to_its_creator_until_removed() -> None:
     driven = Driven()
     lease = do(driven, "ada", encode_grant(1000)).lease
     do(driven, "ada", encode_put(b"k", b"", ttl_ms=1000))
@@ -139,7 +141,7 @@ def test_a_lease_counts_for_its_user_until_it_ends() -> None:
 
 
 @pytest.mark.parametrize("key", ["payment", format_sequenced_key("0" * 32, 1, 1)])
-def test_users_have_keys_of_their_own(key: str) -> None:
+def test_idempotency_keys_are_scoped_per_user(key: str) -> None:
     driven = Driven()
     for _ in range(2):
         assert do(driven, "ada", encode_once(key, b"print", COUNT)).value == 1
@@ -149,7 +151,7 @@ def test_users_have_keys_of_their_own(key: str) -> None:
     assert [driven.machine.has_stored_result(user, key) for user in ("ada", "joe")] == [True, False]
 
 
-def test_a_user_can_not_release_the_writes_of_another() -> None:
+def test_user_cannot_release_numbered_keys_of_another_user() -> None:
     driven = Driven()
     do(driven, "eve", encode_once(format_sequenced_key("0" * 32, 9, 9), b"print", COUNT))
     assert do(driven, "ada", encode_once(format_sequenced_key("0" * 32, 1, 1), b"print", COUNT)).value == 2
@@ -157,12 +159,14 @@ def test_a_user_can_not_release_the_writes_of_another() -> None:
 
 @pytest.mark.parametrize("key", ["payment", format_sequenced_key("0" * 32, 1, 1)])
 @pytest.mark.parametrize("users", [(NO_USER, "ada"), ("ada", NO_USER)])
-def test_a_retry_is_known_after_credentials_were_turned_on_or_off(key: str, users: tuple[str, str]) -> None:
+def test_retry_is_deduplicated_after_authentication_is_enabled_or_disabled(
+    key: str, users: tuple[str, str]
+) -> None:
     driven = Driven()
     assert [do(driven, user, encode_once(key, b"print", COUNT)).value for user in users] == [1, 1]
 
 
-def test_a_user_is_named_once_and_first() -> None:
+def test_user_command_nested_in_another_command_is_malformed() -> None:
     driven = Driven()
     inner = encode_as_user("ada", COUNT)
     assert isinstance(do(driven, "bob", inner), MalformedResult)
@@ -171,7 +175,8 @@ def test_a_user_is_named_once_and_first() -> None:
 
 
 @given(st.integers(2, 1000), st.integers(0, 5000))
-def test_however_much_moves_bring_for_one_user_others_have_room(capacity: int, brought: int) -> None:
+def test_other_user_has_capacity_however_far_one_user_exceeds_quota(capacity: int, brought: int) -> None:
+    """Shard moves can add any amount to a user's usage."""
     shares = FairShareQuota()
     shares.add("greedy", brought)
     assert shares.has_capacity("other", capacity)

@@ -1,4 +1,4 @@
-"""Every command has a feature level, which also counts inside of other commands."""
+"""Tests for the feature levels of commands, including commands nested in other commands."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.support.state_machine.driven import Driven
 from tests.support.state_machine.encoded import encode_level
 from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
 
-# Each level that a release has, with a checksum of its commands and their fields. Never change an entry.
+# Each released level, with a checksum of its commands and their fields. Never change an entry.
 RELEASED_LEVELS = {1: "0d04db56"}
 
 OLD = Put(b"k", b"v")
@@ -50,7 +50,7 @@ NESTED = Txn([], [OLD], [Txn([], [OLD, NEW], [])])
     ],
     ids=lambda command: command.op,
 )
-def test_a_new_command_is_refused_until_its_level_is_reached(command: Command) -> None:
+def test_new_command_is_rejected_until_feature_level_is_raised(command: Command) -> None:
     driven = Driven()
     with next_release(Increment, EtcdPut, FenceGroup):
         with pytest.raises(UpgradeUnfinished, match=f"needs feature level {NEXT_LEVEL}") as raised:
@@ -63,36 +63,36 @@ def test_a_new_command_is_refused_until_its_level_is_reached(command: Command) -
 @pytest.mark.parametrize(
     "command", [encode(BatchCommand([Txn([], [OLD], [])])), encode_level(NEXT_LEVEL), b"?"]
 )
-def test_other_commands_pass_during_an_upgrade(command: bytes) -> None:
+def test_feature_check_accepts_commands_without_new_features_during_upgrade(command: bytes) -> None:
     machine = Driven().machine
     with next_release(Increment):
         machine.check_command_supported(command)
 
 
-def test_nothing_is_decoded_at_the_newest_level() -> None:
+def test_feature_check_skips_decoding_at_newest_level() -> None:
     machine = Driven().machine
     with patch("raftkv.state_machine.engine.machine.decode", side_effect=AssertionError):
         machine.check_command_supported(encode(OLD))
 
 
 @pytest.mark.parametrize("levels", [{}, {"Forgotten": NEXT_LEVEL}], ids=["not listed", "level not raised"])
-def test_a_command_without_a_supported_level_cannot_be_defined(levels: dict[str, int]) -> None:
+def test_defining_command_without_supported_feature_level_raises_type_error(levels: dict[str, int]) -> None:
     with patch.dict(COMMAND_LEVELS, levels), pytest.raises(TypeError, match="Forgotten needs a feature"):
         defstruct("Forgotten", [], bases=(CommandStruct,))
 
 
-def subclasses(kind: type[CommandStruct]) -> Iterator[type[CommandStruct]]:
-    for each in kind.__subclasses__():
-        yield each
-        yield from subclasses(each)
+def subclasses(cls: type[CommandStruct]) -> Iterator[type[CommandStruct]]:
+    for subclass in cls.__subclasses__():
+        yield subclass
+        yield from subclasses(subclass)
 
 
 @pytest.mark.parametrize("level", RELEASED_LEVELS)
-def test_a_released_level_gains_no_command_and_no_field(level: int) -> None:
-    kinds = [each for each in subclasses(CommandStruct) if COMMAND_LEVELS.get(each.__name__) == level]
+def test_released_feature_level_keeps_same_commands_and_field_counts(level: int) -> None:
+    classes = [cls for cls in subclasses(CommandStruct) if COMMAND_LEVELS.get(cls.__name__) == level]
     shapes = sorted(
-        f"{STABLE_NAMES_BY_CLASS.get(each.__name__, each.__name__)}/{len(each.__struct_fields__)}"
-        for each in kinds
+        f"{STABLE_NAMES_BY_CLASS.get(cls.__name__, cls.__name__)}/{len(cls.__struct_fields__)}"
+        for cls in classes
     )
     assert f"{crc32(' '.join(shapes).encode()):08x}" == RELEASED_LEVELS[level], (
         f"The commands of level {level} differ from those that were released. Give a new command a higher "

@@ -1,4 +1,4 @@
-"""Idempotency keys: those of users last their hour, those of clients as long as the client needs them."""
+"""Tests for idempotency keys: plain keys last an hour, and numbered keys until their client releases them."""
 
 from __future__ import annotations
 
@@ -51,7 +51,9 @@ def reason_of(result: Any) -> RejectionCode | None:
     return result.reason if isinstance(result, RejectedResult) else None
 
 
-def test_whatever_others_do_a_key_lasts_its_hour(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_idempotency_table_rejects_new_keys_instead_of_evicting_old_keys(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(idempotency_keys, "MAX_BYTES", 5_000)
     driven = Driven()
     first = once(driven, "payment")
@@ -61,16 +63,16 @@ def test_whatever_others_do_a_key_lasts_its_hour(monkeypatch: pytest.MonkeyPatch
         results.append(reason_of(once(driven, f"other {number}")))
     assert results[0] is None
     assert results[-1] is RejectionCode.TOO_MANY_IDEMPOTENCY_KEYS
-    done = results.count(None)
-    assert results == [None] * done + [RejectionCode.TOO_MANY_IDEMPOTENCY_KEYS] * (100 - done)
+    accepted = results.count(None)
+    assert results == [None] * accepted + [RejectionCode.TOO_MANY_IDEMPOTENCY_KEYS] * (100 - accepted)
     driven.time_ms = idempotency_keys.RETENTION_MS - 1
     assert once(driven, "payment") == first
-    assert counted(driven) == 1 + done, "what is rejected isn't done"
+    assert counted(driven) == 1 + accepted, "what is rejected isn't done"
     driven.time_ms = idempotency_keys.RETENTION_MS
     assert reason_of(once(driven, "late")) is None, "there is room again"
 
 
-def test_a_large_result_is_kept_as_done() -> None:
+def test_retry_of_txn_with_large_result_returns_summary_without_reapplying() -> None:
     driven = Driven()
     driven.do(encode_put(b"big", b"v" * 5_000))
     command = encode_txn([], [encode_increment(b"n", 1), encode_get(b"big")], [])
@@ -83,16 +85,16 @@ def test_a_large_result_is_kept_as_done() -> None:
     assert sum(map(len, chunks_of(driven.machine))) < 3 * 5_000, "the value is there once, and in the history"
 
 
-def test_a_clients_keys_are_released_by_its_next_write() -> None:
+def test_numbered_keys_deduplicate_until_client_watermark_releases_them() -> None:
     driven = Driven()
     first = once(driven, format_sequenced_key(ONE, 1, 1))
     assert once(driven, format_sequenced_key(ONE, 1, 1)) == first
-    assert reason_of(once(driven, format_sequenced_key(ONE, 2, 1))) is None  # both are on their way
+    assert reason_of(once(driven, format_sequenced_key(ONE, 2, 1))) is None  # both are in flight
     assert once(driven, format_sequenced_key(ONE, 1, 1)) == first
     driven.machine = restored(driven.machine)
     assert reason_of(once(driven, format_sequenced_key(ONE, 3, 3))) is None
     assert [len(row.results) for row in driven.machine.client_sessions.export_sessions()] == [1]
-    for late in (1, 2):  # a copy that was held up, or a write that the client has given up
+    for late in (1, 2):  # a delayed duplicate, or a write that the client has abandoned
         assert (
             reason_of(once(driven, format_sequenced_key(ONE, late, 1)))
             is RejectionCode.IDEMPOTENCY_KEY_RELEASED
@@ -100,27 +102,29 @@ def test_a_clients_keys_are_released_by_its_next_write() -> None:
     assert counted(driven) == 3
 
 
-def test_a_write_that_was_given_up_before_it_arrived_is_never_applied() -> None:
+def test_late_write_below_client_watermark_is_rejected_as_released() -> None:
     driven = Driven()
     once(driven, format_sequenced_key(ONE, 6, 6))
     assert reason_of(once(driven, format_sequenced_key(ONE, 5, 5))) is RejectionCode.IDEMPOTENCY_KEY_RELEASED
     assert counted(driven) == 1
 
 
-def test_clients_and_users_have_room_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plain_and_numbered_idempotency_keys_have_separate_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency_keys, "MAX_BYTES", 1)
     monkeypatch.setattr(idempotency_numbers, "MAX_CLIENTS", 1)
     driven = Driven()
     assert reason_of(once(driven, "a user's")) is None
     assert reason_of(once(driven, "another user's")) is RejectionCode.TOO_MANY_IDEMPOTENCY_KEYS
-    for number in range(1, 1_000):  # however many one client writes
+    for number in range(1, 1_000):  # one client can write any number of times
         assert reason_of(once(driven, format_sequenced_key(ONE, number, number))) is None
     assert reason_of(once(driven, format_sequenced_key(OTHER, 1, 1))) is RejectionCode.TOO_MANY_CLIENTS
-    driven.time_ms = idempotency_numbers.RETENTION_MS  # it died without a word
+    driven.time_ms = idempotency_numbers.RETENTION_MS  # the first client's session expires
     assert reason_of(once(driven, format_sequenced_key(OTHER, 1, 1))) is None
 
 
-def test_results_that_a_client_may_still_ask_for_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_numbered_writes_are_rejected_at_byte_limit_until_results_are_released(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(idempotency_numbers, "MAX_BYTES", 2_000)
     driven = Driven()
     results = [reason_of(once(driven, format_sequenced_key(ONE, number, 1))) for number in range(1, 50)]
@@ -143,7 +147,7 @@ def test_results_that_a_client_may_still_ask_for_are_bounded(monkeypatch: pytest
         f"client:{ONE}:{idempotency_numbers.MAX_SEQ_WINDOW + 1}:1",
     ],
 )
-def test_what_only_looks_like_a_clients_key_is_a_users(key: str) -> None:
+def test_invalid_numbered_key_is_treated_as_plain_idempotency_key(key: str) -> None:
     assert parse_sequenced_key(key) is None
     driven = Driven()
     once(driven, key)
@@ -152,7 +156,7 @@ def test_what_only_looks_like_a_clients_key_is_a_users(key: str) -> None:
     assert len(driven.machine.idempotency_keys) == 1
 
 
-def test_a_result_is_stored_in_full_if_it_fits() -> None:
+def test_result_is_cached_in_full_only_within_size_limit() -> None:
     for size_bytes in range(results.MAX_STORED_RESULT_BYTES - 30, results.MAX_STORED_RESULT_BYTES + 2):
         result = GetResult(Item(bytes(size_bytes), 1, 1, 1, None), 1)
         fits = len(results.pack_result(result)) <= results.MAX_STORED_RESULT_BYTES
@@ -162,13 +166,13 @@ def test_a_result_is_stored_in_full_if_it_fits() -> None:
 
 
 @pytest.mark.parametrize(("rows", "size_bytes"), [(2_000, 0), (1, 1 << 20)])
-def test_a_large_result_is_not_packed_in_vain(
+def test_oversized_result_is_summarized_without_being_serialized_first(
     monkeypatch: pytest.MonkeyPatch, rows: int, size_bytes: int
 ) -> None:
-    found = RangeResult(((b"k", Item(bytes(size_bytes), 1, 1, 1, None)),) * rows, False, 1)
+    range_result = RangeResult(((b"k", Item(bytes(size_bytes), 1, 1, 1, None)),) * rows, False, 1)
     packed: list[Any] = []
     monkeypatch.setattr(results, "pack_result", packed.append)
-    results.pack_for_idempotency_cache(TxnResult(True, (found,), 1), 1)
+    results.pack_for_idempotency_cache(TxnResult(True, (range_result,), 1), 1)
     assert packed == [TxnResult(True, None, 1)]
 
 
@@ -189,26 +193,32 @@ NUMBERED_WRITES = st.builds(
 
 @given(st.lists(NUMBERED_WRITES | st.just(encode_put(b"a", b"3")), min_size=6, max_size=16), st.booleans())
 @examples(60)
-def test_writes_in_one_entry_fare_as_they_do_one_by_one(commands: list[bytes], is_small: bool) -> None:
+def test_numbered_writes_have_same_effect_in_bulk_as_individually(
+    commands: list[bytes], is_small: bool
+) -> None:
     together = Driven()
     apart = Driven()
     with pytest.MonkeyPatch.context() as patch:
         if is_small:
             patch.setattr(idempotency_numbers, "MAX_BYTES", 1_500)
-        found = together.do_all(commands)
+        bulk_results = together.do_all(commands)
         with pytest.MonkeyPatch.context() as other_patch:
             other_patch.setattr(
                 "raftkv.state_machine.engine.machine.bulk_execute_sequenced_writes", lambda *_: []
             )
-            assert found == [apart.do(each) for each in commands]
-    one = together.machine
-    other = apart.machine
-    assert one.client_sessions.export_sessions() == other.client_sessions.export_sessions()
-    assert one.client_sessions._bytes_by_user.total_usage == other.client_sessions._bytes_by_user.total_usage
-    assert list(one.store.changes_since(0)) == list(other.store.changes_since(0))
+            assert bulk_results == [apart.do(command) for command in commands]
+    bulk = together.machine
+    single = apart.machine
+    assert bulk.client_sessions.export_sessions() == single.client_sessions.export_sessions()
+    assert (
+        bulk.client_sessions._bytes_by_user.total_usage == single.client_sessions._bytes_by_user.total_usage
+    )
+    assert list(bulk.store.changes_since(0)) == list(single.store.changes_since(0))
 
 
-def test_the_new_writes_of_a_client_reach_the_store_together(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_consecutive_new_writes_of_known_client_are_committed_in_bulk(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     driven = Driven()
     changes = list[Any]()
     monkeypatch.setattr(driven.machine.store, "on_changes", changes.append)
@@ -216,10 +226,10 @@ def test_the_new_writes_of_a_client_reach_the_store_together(monkeypatch: pytest
     assert list(map(len, changes)) == [1, 3, 1]
 
 
-def test_a_write_that_a_later_one_of_its_entry_gives_up_is_released() -> None:
+def test_watermark_raised_earlier_in_same_entry_rejects_lower_numbered_write() -> None:
     driven = Driven()
     put = encode_put(b"k", b"v")
     numbers = [(1, 0), (2, 1), (4, 0), (3, 2)]
-    found = driven.do_all([numbered_write("", ONE, seq, behind, put) for seq, behind in numbers])
-    assert list(map(reason_of, found)) == [None, None, None, RejectionCode.IDEMPOTENCY_KEY_RELEASED]
+    outcomes = driven.do_all([numbered_write("", ONE, seq, behind, put) for seq, behind in numbers])
+    assert list(map(reason_of, outcomes)) == [None, None, None, RejectionCode.IDEMPOTENCY_KEY_RELEASED]
     assert [list(dict(row.results)) for row in driven.machine.client_sessions.export_sessions()] == [[4]]

@@ -1,4 +1,4 @@
-"""When leases end, on nodes with different pasts."""
+"""Tests for ``LeaseTable``: expiry across pauses, restarts and restores, snapshots, and the ID range."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftkv.state_machine.store.lease import (
 
 FIRST_SHARDED = 256
 SHARD_OF = {MIN_ID: NO_SHARD, -1: NO_SHARD, 1: NO_SHARD, 256: 0, 257: 1, 513: 1, 769: 1, MAX_ID: 255}
-OWN = {1, 257, 769}  # each was created for one key
+OWN = {1, 257, 769}  # implicit leases, each created for one key's TTL
 _STEPS = [*["grant", "resume"] * 2, "renew", "remove", "remove own", "hold", "restart", "restore", "wait"]
 
 
@@ -30,7 +30,7 @@ def _restarted(rows: dict[int, Lease]) -> LeaseTable:
 
 
 def _held(lease: int, ttl_ms: int) -> Lease:
-    """With its whole TTL."""
+    """Return a paused lease with its full TTL remaining."""
     expires_ms = PAUSED_UNSHARDED_EXPIRY_MS if SHARD_OF[lease] == NO_SHARD else PAUSE_OFFSET_MS + ttl_ms
     return Lease(ttl_ms, expires_ms, lease in OWN)
 
@@ -47,22 +47,24 @@ def _later(row: Lease, by_ms: int) -> Lease:
         st.tuples(st.sampled_from(_STEPS), st.sampled_from(list(SHARD_OF)), st.integers(1, 300)), min_size=30
     )
 )
-def test_leases_end_as_if_each_were_held_and_resumed(steps: list[tuple[str, int, int]]) -> None:
+def test_lease_expiry_matches_model_across_pause_resume_and_restart(
+    steps: list[tuple[str, int, int]],
+) -> None:
     leases = _restarted({})
     now_ms = 0
     expected: dict[int, Lease] = {}
-    held: set[int] = set()
+    paused: set[int] = set()
     for step, lease, ttl_ms in steps:
         now_ms += ttl_ms if step == "wait" else ttl_ms // 20
         shard = SHARD_OF[lease]
         of_shard = {each: row for each, row in expected.items() if SHARD_OF[each] == shard}
-        if step == "grant" and shard in held:  # it is copied from elsewhere
+        if step == "grant" and shard in paused:  # imported from another group
             leases.add(lease, _held(lease, ttl_ms))
             expected[lease] = _held(lease, ttl_ms)
         elif step == "grant" and lease not in expected:
             leases.grant(ttl_ms, now_ms, is_implicit=lease in OWN, lease_id=lease)
             expected[lease] = Lease(ttl_ms, now_ms + ttl_ms, lease in OWN)
-        elif step == "renew" and shard not in held and leases.keep_alive(lease, now_ms):
+        elif step == "renew" and shard not in paused and leases.keep_alive(lease, now_ms):
             expected[lease] = expected[lease]._replace(expires_at_ms=now_ms + expected[lease].ttl_ms)
         elif step == "remove":
             leases.remove(lease)
@@ -72,31 +74,33 @@ def test_leases_end_as_if_each_were_held_and_resumed(steps: list[tuple[str, int,
             expected = {each: row for each, row in expected.items() if each < lease or not row.is_implicit}
         elif step == "hold" and shard != NO_SHARD:
             leases.pause_shard(shard, now_ms)
-            if shard not in held:
+            if shard not in paused:
                 expected |= {each: _later(row, PAUSE_OFFSET_MS - now_ms) for each, row in of_shard.items()}
-            held.add(shard)
+            paused.add(shard)
         elif step == "resume":
             leases.resume_shard(shard, now_ms)
-            if shard in held:
+            if shard in paused:
                 expected |= {each: _later(row, now_ms - PAUSE_OFFSET_MS) for each, row in of_shard.items()}
-            held.discard(shard)
+            paused.discard(shard)
         elif step == "restart":
             leases = _restarted(dict(leases.iter_snapshot()))
         elif step == "restore":
             leases.reset_and_pause_all()
-            held |= {SHARD_OF[each] for each in expected}
+            paused |= {SHARD_OF[each] for each in expected}
             expected = {each: _held(each, row.ttl_ms) for each, row in expected.items()}
         assert list(leases.iter_snapshot()) == sorted(expected.items())
         assert leases.get(lease) == expected.get(lease)
         assert leases.list_ids_without_keys(1, {}) == sorted(each for each in expected if SHARD_OF[each] == 1)
         assert leases.list_page(lease, 2) == sorted(each for each in expected.items() if each[0] > lease)[:2]
-        ends = [(row.expires_at_ms, each) for each, row in expected.items() if SHARD_OF[each] not in held]
-        first_ms, first = min(ends, default=(float("inf"), 0))
+        expiries = [
+            (row.expires_at_ms, each) for each, row in expected.items() if SHARD_OF[each] not in paused
+        ]
+        first_ms, first = min(expiries, default=(float("inf"), 0))
         assert leases.next_expiry_at_ms <= first_ms
         assert leases.find_first_expired(now_ms) == (first if first_ms <= now_ms else None)
 
 
-def test_rows_are_those_of_the_moment() -> None:
+def test_lease_snapshot_iterator_ignores_later_changes() -> None:
     leases = LeaseTable()
     first = leases.grant(100, 0)
     second = leases.grant(100, 0)
@@ -107,7 +111,7 @@ def test_rows_are_those_of_the_moment() -> None:
     assert dict(rows) == dict.fromkeys([first, second], Lease(100, 100, is_implicit=False))
 
 
-def test_there_is_no_lease_beyond_64_bits() -> None:
+def test_lookup_of_lease_id_beyond_64_bits_finds_nothing() -> None:
     leases = LeaseTable()
     assert leases.get(MAX_ID + 1) is leases.get(MIN_ID - 1) is None
     assert leases.list_page(MAX_ID + 1, 1) == leases.list_page(MIN_ID - 2, 1) == []

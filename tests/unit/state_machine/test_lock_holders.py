@@ -1,4 +1,4 @@
-"""Which entries hold a lock, for all short queues of writers, readers and permits with any limits."""
+"""Tests for which entries hold a lock, over all short queues of writers, readers and semaphore permits."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def may_hold_together(limits: list[int]) -> bool:
     return all(earlier < limit for earlier, limit in enumerate(limits))
 
 
-def test_the_holders_are_the_first_entries_and_a_waiter_watches_what_keeps_it_out() -> None:
+def test_entry_holds_lock_if_compatible_with_earlier_entries_or_else_has_blockers() -> None:
     for limits in product((EXCLUSIVE, SHARED, 1, 2, 4), repeat=4):
         *earlier, last = (
             LockEntry(LockId(LOCK, b"name").entry_key(b"%d" % token, limit), token, token, token, b"")
@@ -32,6 +32,6 @@ def test_the_holders_are_the_first_entries_and_a_waiter_watches_what_keeps_it_ou
         holds = may_hold_together(list(limits))
         assert (count_holders([*earlier, last]) == len(limits)) == holds
         for order in (earlier, earlier[::-1]):
-            watched = sorted(find_blockers(last.mode, order), key=lambda each: each.fencing_token)
-            assert bool(watched) != holds
-            assert may_hold_together([each.mode for each in (*watched, last)]) == holds
+            blockers = sorted(find_blockers(last.mode, order), key=lambda entry: entry.fencing_token)
+            assert bool(blockers) != holds
+            assert may_hold_together([entry.mode for entry in (*blockers, last)]) == holds

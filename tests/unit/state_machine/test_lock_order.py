@@ -1,4 +1,4 @@
-"""The order of entries that the store keeps is the one that sorting its rows would give."""
+"""Tests for the store's index of lock entries, compared with sorting its rows."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ _STEPS = st.sampled_from(["put", "put", "delete", "move in", "restart"])
 
 
 def _restarted(store: Store) -> Store:
-    read = Store()
+    loaded = Store()
     restarted = Store()
-    read.revision = store.revision
+    loaded.revision = store.revision
     for key, row in store.iter_rows(b"", None):
-        read.load_sorted_rows([key], [row])
-    restarted.replace_contents(read)
+        loaded.load_sorted_rows([key], [row])
+    restarted.replace_contents(loaded)
     return restarted
 
 
 @given(st.lists(st.tuples(_STEPS, _KEYS, st.integers(1, 3), st.binary(max_size=3))))
-def test_entries_are_in_the_order_of_their_creation(steps: list[tuple[str, bytes, int, bytes]]) -> None:
+def test_lock_queue_orders_entries_by_create_revision(steps: list[tuple[str, bytes, int, bytes]]) -> None:
     store = Store()
     for step, key, lease, value in steps:
         revision = store.revision + 1
@@ -42,18 +42,20 @@ def test_entries_are_in_the_order_of_their_creation(steps: list[tuple[str, bytes
             store = _restarted(store)
         for lock in _LOCKS:
             rows = sorted(
-                store.iter_rows(lock.prefix, lock.range_end), key=lambda each: unpack_item(each[1])[1]
+                store.iter_rows(lock.prefix, lock.range_end), key=lambda pair: unpack_item(pair[1])[1]
             )
             entries = LockQueue(store, lock)
-            found = list(entries)
-            assert [each.key for each in found] == [key for key, _ in rows]
-            assert (len(entries), entries.first) == (len(rows), next(iter(found), None))
+            queued = list(entries)
+            assert [entry.key for entry in queued] == [key for key, _ in rows]
+            assert (len(entries), entries.first) == (len(rows), next(iter(queued), None))
             assert entries.size_bytes == sum(len(key) + len(row) for key, row in rows)
-            assert [list(entries.entries_before(each)) for each in found] == [
-                found[:at][::-1] for at in range(len(found))
+            assert [list(entries.entries_before(entry)) for entry in queued] == [
+                queued[:at][::-1] for at in range(len(queued))
             ]
-            assert entries.find(lease=lease) == next((each for each in found if each.lease == lease), None)
+            assert entries.find(lease=lease) == next(
+                (entry for entry in queued if entry.lease == lease), None
+            )
             for token in (*range(revision + 1), 1 << 64):
                 assert entries.find(token=token) == next(
-                    (each for each in found if each.fencing_token == token), None
+                    (entry for entry in queued if entry.fencing_token == token), None
                 )

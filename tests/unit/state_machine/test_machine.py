@@ -1,4 +1,4 @@
-"""The machine is total and deterministic: whatever an entry holds, no exception, the same on every node."""
+"""Tests for ``KvMachine`` with arbitrary and malformed entries: it stays deterministic and doesn't raise."""
 
 from __future__ import annotations
 
@@ -34,26 +34,29 @@ def apply(machine: KvMachine, seq: int, *commands: bytes) -> Any:
 
 
 def check_agreement(data: bytes) -> None:
-    """Two machines make the same of ``data``, at any time; nothing, if it is no batch; and both go on."""
-    one = started()
-    other = started()
-    before = seen(one)
+    """Check that two machines apply ``data`` identically at different times, and remain usable.
+
+    If ``data`` is not a batch, it must change nothing.
+    """
+    first = started()
+    second = started()
+    before = seen(first)
     with unless_newer():
-        result = one.apply(1, data)
-    assert result == other.apply(2, data)
-    assert seen(one) == seen(other)
+        result = first.apply(1, data)
+    assert result == second.apply(2, data)
+    assert seen(first) == seen(second)
     if result is None:
-        assert seen(one) == before
-    assert apply(one, 99, encode_put(b"z", b"")) == apply(other, 99, encode_put(b"z", b""))
+        assert seen(first) == before
+    assert apply(first, 99, encode_put(b"z", b"")) == apply(second, 99, encode_put(b"z", b""))
 
 
 @given(st.binary(max_size=60))
-def test_random_bytes(data: bytes) -> None:
+def test_random_bytes_are_applied_deterministically_without_raising(data: bytes) -> None:
     check_agreement(data)
 
 
 @given(VALUES)
-def test_random_msgpack(value: Any) -> None:
+def test_random_msgpack_is_applied_deterministically_without_raising(value: Any) -> None:
     check_agreement(msgpack.packb(value))
 
 
@@ -62,21 +65,23 @@ def test_random_msgpack(value: Any) -> None:
         st.just(BATCH_VERSION) | SCALARS, st.just("n1") | SCALARS, SCALARS, SCALARS, SCALARS, SCALARS, VALUES
     )
 )
-def test_random_batches(value: Any) -> None:
+def test_batch_with_random_fields_is_applied_deterministically_without_raising(value: Any) -> None:
     check_agreement(msgpack.packb(value))
 
 
 @given(st.lists(COMMANDS, max_size=3), st.binary(max_size=3))
-def test_random_commands(commands: list[Any], junk: bytes) -> None:
+def test_random_commands_are_applied_deterministically_without_raising(
+    commands: list[Any], junk: bytes
+) -> None:
     data = msgpack.packb(
-        [BATCH_VERSION, "n1", 1, 2, 1, DEFAULT_WORK_LIMIT, [msgpack.packb(each) for each in commands]]
+        [BATCH_VERSION, "n1", 1, 2, 1, DEFAULT_WORK_LIMIT, [msgpack.packb(command) for command in commands]]
     )
     check_agreement(data)
     check_agreement(data + junk)
 
 
 @given(st.lists(COMMANDS, min_size=1, max_size=4))
-def test_a_malformed_command_changes_nothing_and_spoils_no_other(commands: list[Any]) -> None:
+def test_malformed_command_uses_no_revision_and_next_command_in_batch_succeeds(commands: list[Any]) -> None:
     machine = started()
     for command in commands:
         seq = machine.store.revision + 1
@@ -87,10 +92,10 @@ def test_a_malformed_command_changes_nothing_and_spoils_no_other(commands: list[
             applied = machine.apply(0, data)
         assert applied is not None
         assert applied.results is not None
-        result, sound = applied.results
+        result, put_result = applied.results
         if isinstance(result, MalformedResult):
-            assert sound == PutResult(before[0] + 1, sound.version)
-        assert isinstance(sound, PutResult)
+            assert put_result == PutResult(before[0] + 1, put_result.version)
+        assert isinstance(put_result, PutResult)
 
 
 BROKEN: list[Any] = [
@@ -147,7 +152,7 @@ BROKEN: list[Any] = [
 
 
 @pytest.mark.parametrize("command", BROKEN, ids=repr)
-def test_malformed(command: Any) -> None:
+def test_malformed_command_returns_malformed_result_and_changes_nothing(command: Any) -> None:
     machine = started()
     before = seen(machine)
     (result,) = apply(machine, 2, msgpack.packb(command))
@@ -156,18 +161,18 @@ def test_malformed(command: Any) -> None:
 
 
 @pytest.mark.parametrize("command", BROKEN, ids=repr)
-def test_malformed_in_a_store_with_several_groups(command: Any) -> None:
+def test_malformed_command_returns_malformed_result_in_sharded_store(command: Any) -> None:
     machine = started()
     begin = encode_step("home", steps.BeginSharding, "g1", [])
     *_, result = apply(machine, 2, begin, msgpack.packb(command))
     assert isinstance(result, MalformedResult)
 
 
-def test_numbers_of_any_size_are_revisions_that_no_key_has() -> None:
+def test_condition_with_negative_or_huge_revision_is_not_met() -> None:
     machine = started()
     for i, revision in enumerate((-(2**63), -1, 2**63, 2**64 - 1)):
-        (refused,) = apply(machine, 2 + i, msgpack.packb([2, b"k", [2, [revision]]]))
-        assert refused.mod_revision == 1
+        (not_met,) = apply(machine, 2 + i, msgpack.packb([2, b"k", [2, [revision]]]))
+        assert not_met.mod_revision == 1
 
 
 def as_batch(command: bytes) -> bytes:
@@ -177,13 +182,13 @@ def as_batch(command: bytes) -> bytes:
 BEFORE_COMMANDS = encode_batch(BatchId("n1", 1, 2, 1), [])[:-1]
 
 
-def test_fields_at_the_end_may_be_left_out() -> None:
+def test_put_with_trailing_optional_fields_omitted_is_applied() -> None:
     """So a later release can add a field with a default, and still read the logs of this one."""
     assert apply(started(), 2, msgpack.packb([1, b"k", b"v"])) == [PutResult(2, 2)]
 
 
 @pytest.mark.parametrize("txn", [b"\x94\x09", b"\x94\x04"], ids=["own", "etcd"])
-def test_transactions_of_any_depth_are_rejected(txn: bytes) -> None:
+def test_deeply_nested_transaction_is_rejected_as_malformed(txn: bytes) -> None:
     for depth in (40, 500, 5_000, 100_000):
         nested = (txn + b"\x90\x90\x91") * depth + txn + b"\x90\x90\x90"
         (result,) = apply(started(), 2, nested if txn == b"\x94\x09" else b"\x92\x12" + nested)
@@ -191,21 +196,21 @@ def test_transactions_of_any_depth_are_rejected(txn: bytes) -> None:
         assert "nested" in result.reason
 
 
-def test_deep_nesting_is_no_batch() -> None:
+def test_deeply_nested_msgpack_is_applied_deterministically_without_raising() -> None:
     for depth in (500, 5_000, 100_000):
         check_agreement(b"\x91" * depth + b"\xc0")
         check_agreement(BEFORE_COMMANDS + b"\x91" * depth + b"\xc0")
         check_agreement(as_batch(b"\x91" * depth + b"\xc0"))
 
 
-def test_lengths_that_promise_what_is_not_there_take_no_memory() -> None:
+def test_msgpack_with_huge_declared_length_is_applied_without_raising() -> None:
     for head in (b"\xdd", b"\xdf", b"\xc6", b"\xdb", b"\xc9"):
         check_agreement(head + b"\xff\xff\xff\xff")
         check_agreement(BEFORE_COMMANDS + head + b"\xff\xff\xff\xff")
         check_agreement(as_batch(b"\x92\x0a" + head + b"\xff\xff\xff\xff"))
 
 
-def test_a_batch_that_comes_again_is_named_but_not_applied() -> None:
+def test_duplicate_batch_returns_its_id_without_being_reapplied() -> None:
     machine = started()
     data = machine.encode_batch(BatchId("n1", 1, 2, 1), [encode_put(b"k", b"second")])
     assert machine.apply(0, data) == ApplyResult(BatchId("n1", 1, 2, 1), [PutResult(2, 2)])

@@ -1,4 +1,4 @@
-"""Level 2 as a whole: the machine against a model that copies everything, through snapshots and restores."""
+"""Tests for ``KvMachine`` against a naive model, and for lease IDs, idempotency and compaction."""
 
 from __future__ import annotations
 
@@ -50,15 +50,15 @@ KEYS = [b"a", b"a/1", b"a/2", b"b", b"c/x", b"c/y"]
 
 
 def draw(random: Random, driven: Driven, model: Model) -> None:  # noqa: PLR0915 - a case a command
-    """One command, given to both."""
+    """Apply one random command to both the machine and the model."""
     key = random.choice(KEYS)
     now = model.revision + 1
     match random.randrange(10):
         case 0 | 1:
             value = random.randbytes(3)
-            kind = random.choice([None, "text/plain"])
-            driven.do(encode_put(key, value, kind))
-            model.step({key: model.put(model.now, key, value, kind, 0)})
+            content_type = random.choice([None, "text/plain"])
+            driven.do(encode_put(key, value, content_type))
+            model.step({key: model.put(model.now, key, value, content_type, 0)})
         case 2:
             driven.do(encode_delete(key))
             model.step({key: None} if key in model.now else {})
@@ -108,8 +108,8 @@ def draw(random: Random, driven: Driven, model: Model) -> None:  # noqa: PLR0915
             if random.random() < 0.5:
                 driven.do(encode_keep_alive(lease))
                 if lease in model.leases:
-                    ttl_ms, _, own = model.leases[lease]
-                    model.leases[lease] = (ttl_ms, driven.time_ms + ttl_ms, own)
+                    ttl_ms, _, is_implicit = model.leases[lease]
+                    model.leases[lease] = (ttl_ms, driven.time_ms + ttl_ms, is_implicit)
             else:
                 driven.do(encode_revoke(lease))
                 if model.leases.pop(lease, None):
@@ -125,11 +125,11 @@ def compare(machine: KvMachine, model: Model, random: Random) -> None:
     assert store.history is not None
     oldest = store.history.compacted_revision
     after = random.randint(oldest, model.revision)
-    found = [
+    changes = [
         (revision, key, old and _row(unpack_item(old)), new and _row(unpack_item(new)))
         for revision, key, old, new in store.history.changes_since(after)
     ]
-    assert sorted(found, key=lambda change: change[:2]) == model.events(after)
+    assert sorted(changes, key=lambda change: change[:2]) == model.events(after)
     everything = RangeReader(store, after, b"", None)
     part = RangeReader(store, after, b"a", b"b")
     assert everything.catch_up()
@@ -144,11 +144,11 @@ def compare(machine: KvMachine, model: Model, random: Random) -> None:
 
 
 def derived(machine: KvMachine) -> Any:
-    """What isn't in a snapshot, and follows from what is."""
+    """Return the state that a restore rebuilds instead of reading it from the snapshot."""
     store = machine.store
     history = machine.store.history
     assert history is not None
-    while history._blocks_to_free:  # it gives memory back in small steps
+    while history._blocks_to_free:  # memory is freed incrementally
         history.free_compacted()
     return (
         (
@@ -174,8 +174,10 @@ def _row(item: Any) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(scaled(12)))
-def test_the_machine_does_what_the_model_does(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With small blocks, and few of them; now and then the machine is exchanged for its restored snapshot."""
+def test_machine_matches_model_under_random_commands_and_snapshot_restores(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Some seeds use tiny history blocks and a short history."""
     random = Random(seed)
     monkeypatch.setattr(history, "BLOCK_BYTES", random.choice([1, 400, 256 << 10]))
     monkeypatch.setattr(history, "MAX_CHANGES", random.choice([10, 100_000]))
@@ -199,15 +201,15 @@ def test_the_machine_does_what_the_model_does(seed: int, monkeypatch: pytest.Mon
                 driven.machine.store.history.checksum_checkpoint,
             }  # type: ignore[union-attr]
             driven.machine = copy
-    # What the log alone leads to is the same, byte for byte.
-    alone = KvMachine()
+    # Replaying the log without snapshots gives the same state, byte for byte.
+    replayed = KvMachine()
     for time_ms, data in driven.log:
-        alone.apply(time_ms, data)
-    assert chunks_of(alone) == chunks_of(driven.machine)
-    assert alone.checksum == driven.machine.checksum
+        replayed.apply(time_ms, data)
+    assert chunks_of(replayed) == chunks_of(driven.machine)
+    assert replayed.checksum == driven.machine.checksum
 
 
-def test_a_level_that_this_release_lacks_stops_the_machine() -> None:
+def test_unsupported_feature_level_raises_fatal_node_error() -> None:
     driven = Driven()
     with pytest.raises(FatalNodeError, match="features of a newer release") as raised:
         driven.do(encode_level(FEATURE_LEVEL + 1))
@@ -215,12 +217,12 @@ def test_a_level_that_this_release_lacks_stops_the_machine() -> None:
     assert driven.machine.feature_level == FEATURE_LEVEL
 
 
-def test_a_lease_never_gets_the_id_of_another() -> None:
+def test_generated_lease_ids_continue_after_highest_client_chosen_id() -> None:
     driven = Driven()
     assert [driven.do(encode_grant(500, lease)).lease for lease in (0, 10, 5, 0, 0)] == [1, 10, 5, 11, 12]
 
 
-def test_a_lease_that_somebody_names_leaves_names_for_all_to_come() -> None:
+def test_client_chosen_lease_id_is_capped_to_leave_range_for_generated_ids() -> None:
     driven = Driven()
     assert isinstance(driven.do(encode_grant(500, MAX_CLIENT_CHOSEN_ID + 1)), MalformedResult)
     assert driven.do(encode_grant(500, MAX_CLIENT_CHOSEN_ID)).lease == MAX_CLIENT_CHOSEN_ID
@@ -228,7 +230,7 @@ def test_a_lease_that_somebody_names_leaves_names_for_all_to_come() -> None:
     assert MAX_ID - MAX_CLIENT_CHOSEN_ID > 1 << 51
 
 
-def test_once_is_once() -> None:
+def test_idempotency_key_replays_result_and_rejects_reuse_until_it_expires() -> None:
     driven = Driven()
     command = encode_batch_of([encode_increment(b"n", 2), encode_put(b"k", b"v")])
     first = driven.do(encode_once("payment", b"print", command))
@@ -241,7 +243,7 @@ def test_once_is_once() -> None:
     assert driven.do(encode_once("payment", b"other", command)).results[0] == IncrementResult(4, 3, 2)
 
 
-def test_results_are_packed_and_unpacked() -> None:
+def test_results_keep_value_and_type_through_pack_and_unpack() -> None:
     driven = Driven()
     driven.do(encode_put(b"k", b"v", "text/plain"))
     nested = encode_txn(
@@ -249,12 +251,12 @@ def test_results_are_packed_and_unpacked() -> None:
     )
     result = driven.do(nested)
     assert result.results[2].results == (DeleteResult(1, 2),)
-    for each in (result, RejectedResult(RejectionCode.COMPACTED, "gone", 7), LeaseResult(1, 2, 3)):
-        assert unpack_result(pack_result(each)) == each
-        assert type(unpack_result(pack_result(each))) is type(each)
+    for original in (result, RejectedResult(RejectionCode.COMPACTED, "gone", 7), LeaseResult(1, 2, 3)):
+        assert unpack_result(pack_result(original)) == original
+        assert type(unpack_result(pack_result(original))) is type(original)
 
 
-def test_what_is_compacted_is_refused() -> None:
+def test_read_of_compacted_revision_and_compaction_of_future_revision_fail() -> None:
     driven = Driven()
     for number in range(5):
         driven.do(encode_put(b"k", b"%d" % number))

@@ -1,4 +1,4 @@
-"""The ordered map against a dict that is sorted anew, and what its shape is for."""
+"""Tests for ``OrderedRows``: equivalence to a sorted dict, bucket splits and merges, and lazy sorting."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ class AgainstADict(RuleBasedStateMachine):
 
     @initialize(keys=st.sets(KEYS))
     def begin(self, keys: set[bytes]) -> None:
-        for some in batched(sorted(keys), 7):
-            self.rows.extend(some, [b"appended"] * len(some))
+        for batch in batched(sorted(keys), 7):
+            self.rows.extend(batch, [b"appended"] * len(batch))
         self.known = dict.fromkeys(keys, b"appended")
 
     @rule(key=KEYS, row=st.binary(max_size=2))
@@ -57,9 +57,9 @@ class AgainstADict(RuleBasedStateMachine):
 
     @rule(start=KEYS, end=st.none() | KEYS, reverse=st.booleans())
     def read(self, start: bytes, end: bytes | None, reverse: bool) -> None:
-        found = self.rows.iter_descending(end, start) if reverse else self.rows.iter_ascending(start, end)
+        actual = self.rows.iter_descending(end, start) if reverse else self.rows.iter_ascending(start, end)
         expected = [pair for pair in self.known.items() if start <= pair[0] and (not end or pair[0] < end)]
-        assert list(found) == ([] if end == b"" else sorted(expected, reverse=reverse))
+        assert list(actual) == ([] if end == b"" else sorted(expected, reverse=reverse))
 
     @invariant()
     def agree(self) -> None:
@@ -83,7 +83,7 @@ def sizes_of(rows: OrderedRows) -> list[int]:
 
 
 @pytest.mark.parametrize("order", ["ascending", "descending", "random", "appended"])
-def test_buckets_stay_about_half_full(order: str) -> None:
+def test_bucket_size_and_count_stay_bounded_for_any_insertion_order(order: str) -> None:
     keys = [b"%06d" % number for number in range(20 * MAX_BUCKET_KEYS)]
     if order == "descending":
         keys.reverse()
@@ -104,18 +104,18 @@ def test_buckets_stay_about_half_full(order: str) -> None:
     assert len(sizes_of(rows)) <= 2, "what is nearly empty is put together"
 
 
-def test_buckets_that_grow_at_the_same_pace_split_one_after_the_other() -> None:
-    """Hundreds of them split within one batch of puts, which then took 170 ms."""
+def test_buckets_growing_at_same_rate_split_at_staggered_times() -> None:
+    """Regression test: hundreds of buckets split within one batch of puts, which took 170 ms."""
     rows = OrderedRows()
-    grown = [1]
+    bucket_counts = [1]
     for number in range(200 * MAX_BUCKET_KEYS):
         rows.add(b"%03d/%06d" % (number % 100, number), b"")
         if number % 2_500 == 0:
-            grown.append(len(sizes_of(rows)))
-    assert max(after - before for before, after in pairwise(grown)) <= 12
+            bucket_counts.append(len(sizes_of(rows)))
+    assert max(after - before for before, after in pairwise(bucket_counts)) <= 12
 
 
-def test_buckets_are_put_together_only_while_that_leaves_room() -> None:
+def test_buckets_merge_only_if_merged_bucket_has_spare_capacity() -> None:
     rows = OrderedRows(max_bucket_keys=16)
     for number in range(17):
         rows.add(b"%02d" % number, b"")
@@ -129,7 +129,7 @@ def test_buckets_are_put_together_only_while_that_leaves_room() -> None:
     assert sizes_of(rows) == [7]
 
 
-def test_buckets_put_together_are_in_order() -> None:
+def test_merged_bucket_iterates_in_key_order() -> None:
     rows = OrderedRows(max_bucket_keys=16)
     for number in range(17):
         rows.add(b"%02d" % number, b"")
@@ -146,7 +146,7 @@ def test_buckets_put_together_are_in_order() -> None:
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="Not applicable: CPython 3.14 tracks every dict")
-def test_the_garbage_collector_looks_at_no_row() -> None:
+def test_buckets_are_not_tracked_by_garbage_collector() -> None:
     rng = random.Random(1)
     rows = OrderedRows()
     for number in rng.sample(range(100_000), 5 * MAX_BUCKET_KEYS):
@@ -157,8 +157,8 @@ def test_the_garbage_collector_looks_at_no_row() -> None:
     assert not [bucket for bucket in rows.list_buckets() if gc.is_tracked(bucket)], "put in order, too"
 
 
-def test_a_walk_that_ends_early_puts_nothing_behind_it_in_order() -> None:
-    """So a short page of a large store is cheap."""
+def test_short_scan_sorts_only_bucket_that_it_reads() -> None:
+    """This keeps a short page of a large store cheap."""
     rows = OrderedRows()
     for number in reversed(range(10 * MAX_BUCKET_KEYS)):
         rows.add(b"%06d" % number, b"")

@@ -1,4 +1,4 @@
-"""Adjacent writes are applied together, as a run, with the same effect as one by one."""
+"""Tests for bulk execution of adjacent writes, which must match applying each write separately."""
 
 from __future__ import annotations
 
@@ -58,12 +58,14 @@ def draw(random: Random, *, with_invalid: bool) -> bytes:
 
 
 def state_of(machine: KvMachine) -> Any:
-    """All but the sessions, which tell how many batches there were."""
+    """Return the machine's state without the sessions, which depend on the number of batches."""
     return [chunk for chunk in chunks_of(machine)[1:] if msgpack.unpackb(chunk)[0] != "n1"], machine.checksum
 
 
 @pytest.mark.parametrize("seed", range(scaled(8)))
-def test_together_or_one_by_one(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writes_give_same_results_and_state_in_bulk_as_individually(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     random = Random(seed)
     monkeypatch.setattr(history, "BLOCK_BYTES", random.choice([1, 400, 256 << 10]))
     monkeypatch.setattr(history, "MAX_CHANGES", random.choice([10, 100_000]))
@@ -75,15 +77,15 @@ def test_together_or_one_by_one(seed: int, monkeypatch: pytest.MonkeyPatch) -> N
         if is_one_request:
             result = together.do(encode_batch_of(commands))
             assert isinstance(result, BatchResult)
-            found = list(result.results)
+            results = list(result.results)
         else:
             together.seq += 1
             data = together.machine.encode_batch(BatchId("n1", 1, together.seq, together.seq), commands)
             applied = together.machine.apply(0, data)
             assert applied is not None
             assert applied.results is not None
-            found = list(applied.results)
-        assert found == [alone.do(command) for command in commands]
+            results = list(applied.results)
+        assert results == [alone.do(command) for command in commands]
         assert state_of(together.machine) == state_of(alone.machine)
         if random.random() < 0.2:
             compact = encode_compact(random.randint(0, alone.machine.store.revision))
@@ -96,7 +98,7 @@ def put_of(key: bytes, seq: int, *, is_numbered: bool = True) -> bytes:
 
 
 @pytest.mark.parametrize("is_numbered", [False, True])
-def test_a_run_ends_where_the_user_changes(is_numbered: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bulk_write_is_split_where_user_changes(is_numbered: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     driven = Driven()
     driven.do(encode_as_user("ada", put_of(b"a", 1)))
     runs: list[tuple[str, int]] = []
@@ -110,16 +112,16 @@ def test_a_run_ends_where_the_user_changes(is_numbered: bool, monkeypatch: pytes
     assert runs == [("ada", 2), ("bob", 1), ("", 1)]
 
 
-def test_a_run_ends_where_the_client_changes() -> None:
+def test_write_following_another_clients_write_is_deduplicated_on_retry() -> None:
     driven = Driven()
     driven.do(put_of(b"a", 1))
-    of_another = encode_once(format_sequenced_key("d" * 32, 3, 1), b"print", encode_put(b"b", b"v"))
-    results = driven.do_all([put_of(b"a", 2), of_another])
-    assert driven.do(of_another) == results[1]
+    other_client_put = encode_once(format_sequenced_key("d" * 32, 3, 1), b"print", encode_put(b"b", b"v"))
+    results = driven.do_all([put_of(b"a", 2), other_client_put])
+    assert driven.do(other_client_put) == results[1]
 
 
 @pytest.mark.parametrize("is_numbered", [False, True])
-def test_a_run_ends_before_a_key_whose_shard_is_frozen(is_numbered: bool) -> None:
+def test_bulk_write_rejects_only_key_in_frozen_shard(is_numbered: bool) -> None:
     driven = Driven()
     driven.do(encode_step("home", steps.BeginSharding, "g1", []))
     driven.do(encode_step("home", steps.FreezeShard, shard_of_key(b"b"), 9))
@@ -129,17 +131,17 @@ def test_a_run_ends_before_a_key_whose_shard_is_frozen(is_numbered: bool) -> Non
     assert driven.machine.store.get(b"b") is None
 
 
-def test_after_a_costly_command_only_writes_without_an_idempotency_key_go_on() -> None:
+def test_exhausted_work_budget_postpones_only_puts_with_idempotency_key() -> None:
     driven = Driven()
     driven.machine.work_limit = SHORT_COMMAND_COST
     driven.do(put_of(b"a", 1))
-    costly = encode_txn([], [encode_put(b"large", bytes(1 << 20))], [])
+    expensive = encode_txn([], [encode_put(b"large", bytes(1 << 20))], [])
     conditional = encode_as_user("ada", encode_put(b"a", b"w", None, Condition(ConditionKind.EXISTS)))
-    results = driven.do_all([costly, put_of(b"a", 2), encode_put(b"a", b"v"), conditional])
+    results = driven.do_all([expensive, put_of(b"a", 2), encode_put(b"a", b"v"), conditional])
     assert list(map(type, results[1:])) == [PostponedResult, PutResult, PutResult]
 
 
-def test_what_stands_in_a_batch_must_be_a_command() -> None:
+def test_batch_command_with_invalid_member_is_rejected_as_malformed() -> None:
     driven = Driven()
     strange = [None, [], [[1]], [{}], [1.0, b"k", b"v", None, None], [True, b"k", b"v", None, None], b"put"]
     for member in [*strange, [10, []], [3, 1]]:
@@ -147,6 +149,6 @@ def test_what_stands_in_a_batch_must_be_a_command() -> None:
     assert driven.do(msgpack.packb([10, [[1, b"k", b"v"]]])).results == (PutResult(1, 1),)
 
 
-def test_many_are_encoded_as_each_would_be() -> None:
+def test_encode_puts_equals_batch_of_individually_encoded_puts() -> None:
     puts = [(b"a", b"1"), (b"\xff", b""), (b"a", bytes(70_000))]
     assert encode_puts(puts) == encode_batch_of([encode_put(key, value) for key, value in puts])

@@ -1,4 +1,4 @@
-"""Views of a range against what a sorted dict says, now and of before."""
+"""Tests for ``RangeReader`` against a sorted dict, at current and past revisions."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ CHANGES = st.lists(st.tuples(KEYS, st.none() | st.binary(max_size=3)), max_size=
     skipped=st.integers(1, 4),
 )
 @examples(400)
-def test_pages_and_counts(
+def test_range_pages_and_count_match_sorted_dict_at_any_revision(
     *,
     changes: list[tuple[bytes, bytes | None]],
     back: int,
@@ -53,37 +53,37 @@ def test_pages_and_counts(
             now = {**states[-1], key: value}
             states.append({each: kept for each, kept in now.items() if kept is not None})
     revision = max(0, store.revision - back)
-    there = {key: value for key, value in states[revision].items() if key.startswith(prefix)}
+    matching = {key: value for key, value in states[revision].items() if key.startswith(prefix)}
 
     start = prefix
     end = prefix_end(prefix)
-    view = RangeReader(store, revision, start, end)
-    assert view.catch_up()
-    assert view.count() == len(there)
+    reader = RangeReader(store, revision, start, end)
+    assert reader.catch_up()
+    assert reader.count() == len(matching)
     seen: list[Any] = []
     while True:
-        view = RangeReader(store, revision, start, end)
-        assert view.catch_up()
+        reader = RangeReader(store, revision, start, end)
+        assert reader.catch_up()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(range_reader, "_MAX_SKIPPED_KEYS", skipped)
-            listing = view.read_page(
+            listing = reader.read_page(
                 limit, reverse=reverse, delimiter=delimiter, prefix=prefix, max_bytes=max_bytes
             )
         page = [
             *((key, item.value) for key, item in listing.items),
-            *((each, None) for each in listing.folders),
+            *((folder, None) for folder in listing.folders),
         ]
         assert 0 < len(page) <= limit or listing.resume_key is None or listing.is_interrupted
         seen += sorted(page, key=lambda pair: pair[0], reverse=reverse)
         if listing.resume_key is None:
             break
         start, end = (start, listing.resume_key) if reverse else (listing.resume_key, end)
-    assert seen == sorted(expected(there, prefix, delimiter), key=lambda pair: pair[0], reverse=reverse)
+    assert seen == sorted(expected(matching, prefix, delimiter), key=lambda pair: pair[0], reverse=reverse)
 
 
-def expected(there: dict[bytes, bytes], prefix: bytes, delimiter: bytes) -> list[Any]:
+def expected(matching: dict[bytes, bytes], prefix: bytes, delimiter: bytes) -> list[Any]:
     folded: dict[bytes, bytes | None] = {}
-    for key, value in there.items():
+    for key, value in matching.items():
         parts = key[len(prefix) :].split(delimiter, 1) if delimiter else [b""]
         if len(parts) == 2:
             folded[prefix + parts[0] + delimiter] = None

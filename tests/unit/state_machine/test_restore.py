@@ -1,4 +1,4 @@
-"""How a machine's chunks become a new cluster's."""
+"""Tests for converting a snapshot into the initial state of a new cluster."""
 
 from __future__ import annotations
 
@@ -22,58 +22,58 @@ from tests.support.state_machine.snapshots import (
 )
 
 
-def test_a_new_cluster_has_the_keys_and_none_of_the_sessions() -> None:
+def test_restored_cluster_keeps_keys_and_drops_node_sessions() -> None:
     machine = sample()
-    founded = restored(convert_for_new_cluster(iter(chunks_of(machine)), machine.store.revision + 1_000))
-    assert seen(founded)[1] == seen(machine)[1]
-    assert founded.store.revision == machine.store.revision + 1_000
-    assert len(founded.applied_batches) == 0
-    first = BatchId("n1", 1, 1, 1)  # of the new n1's first life: the old one had nine
-    applied = founded.apply(0, founded.encode_batch(first, [encode_put(b"k", b"v")]))
+    new = restored(convert_for_new_cluster(iter(chunks_of(machine)), machine.store.revision + 1_000))
+    assert seen(new)[1] == seen(machine)[1]
+    assert new.store.revision == machine.store.revision + 1_000
+    assert len(new.applied_batches) == 0
+    first = BatchId("n1", 1, 1, 1)  # the new n1's first incarnation; the old n1 reached its ninth
+    applied = new.apply(0, new.encode_batch(first, [encode_put(b"k", b"v")]))
     assert applied is not None
     assert applied.results == [PutResult(machine.store.revision + 1_001, 1)]
 
 
-def test_the_rows_are_as_they_were() -> None:
+def test_conversion_for_new_cluster_leaves_key_chunks_unchanged() -> None:
     machine = filled(3_000)
     assert list(convert_for_new_cluster([b"", *chunks_of(machine)], 0))[1:] == key_chunks(machine)
 
 
-def test_what_the_old_cluster_granted_and_wrote_is_never_taken_for_something_else() -> None:
+def test_restore_advances_revision_and_lease_ids_but_keeps_leases_and_cached_results() -> None:
     """Clients of the old cluster remember revisions and leases from after the backup."""
     old = advanced()
-    begins_at = old.store.revision + 1_000
-    founded = restored(convert_for_new_cluster(chunks_of(old), begins_at))
-    assert founded.store.restored_revision == founded.store.revision == begins_at
-    history = founded.store.history
+    start_revision = old.store.revision + 1_000
+    new = restored(convert_for_new_cluster(chunks_of(old), start_revision))
+    assert new.store.restored_revision == new.store.revision == start_revision
+    history = new.store.history
     assert history is not None
-    assert (history.compacted_revision, len(history)) == (begins_at, 0)
+    assert (history.compacted_revision, len(history)) == (start_revision, 0)
     lease = next(iter(dict(old.leases.iter_snapshot())))
-    assert dict(founded.leases.iter_snapshot()) == dict(old.leases.iter_snapshot()), (
+    assert dict(new.leases.iter_snapshot()) == dict(old.leases.iter_snapshot()), (
         "keys go on with their leases"
     )
-    assert founded.store.list_leased_keys(lease) == [b"leased"]
-    assert founded.leases.next_id == old.leases.next_id + 1_000
-    assert founded.idempotency_keys.export_results() == old.idempotency_keys.export_results(), (
+    assert new.store.list_leased_keys(lease) == [b"leased"]
+    assert new.leases.next_id == old.leases.next_id + 1_000
+    assert new.idempotency_keys.export_results() == old.idempotency_keys.export_results(), (
         "a retry is still done once"
     )
-    assert restored(chunks_of(founded)).store.restored_revision == begins_at, "snapshots keep it"
+    assert restored(chunks_of(new)).store.restored_revision == start_revision, "snapshots keep it"
 
 
-def test_it_can_be_restored_again() -> None:
+def test_second_restore_updates_restored_revision() -> None:
     once = restored(convert_for_new_cluster(chunks_of(advanced()), 5_000))
     once.apply(0, once.encode_batch(BatchId("n1", 1, 1, 1), [encode_put(b"k", b"v")]))
     twice = restored(convert_for_new_cluster(chunks_of(once), once.store.revision + 1_000))
     assert twice.store.restored_revision == once.store.revision + 1_000
 
 
-def test_a_machine_of_the_first_level_begins_at_the_newest() -> None:
-    founded = restored(convert_for_new_cluster(chunks_of(filled(10)), filled(10).store.revision + 5))
-    assert founded.feature_level == FEATURE_LEVEL
-    assert founded.store.restored_revision == founded.store.revision == filled(10).store.revision + 5
+def test_restored_cluster_starts_at_newest_feature_level_and_requested_revision() -> None:
+    new = restored(convert_for_new_cluster(chunks_of(filled(10)), filled(10).store.revision + 5))
+    assert new.feature_level == FEATURE_LEVEL
+    assert new.store.restored_revision == new.store.revision == filled(10).store.revision + 5
 
 
-def test_a_revision_has_its_bound() -> None:
+def test_restore_never_lowers_revision_and_rejects_overflow_or_invalid_snapshot() -> None:
     chunks = chunks_of(filled(10))
     revision = filled(10).store.revision
     assert restored(convert_for_new_cluster(chunks, MAX_REVISION)).store.revision == MAX_REVISION
@@ -88,7 +88,7 @@ def test_a_revision_has_its_bound() -> None:
         list(convert_for_new_cluster([], 0))
 
 
-def test_an_unused_revision() -> None:
+def test_unused_revision_follows_wall_clock_and_advances_even_if_clock_is_behind() -> None:
     in_2027_s = 1_800_000_000
     first = choose_unused_revision(7, in_2027_s)
     assert (

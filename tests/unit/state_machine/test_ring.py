@@ -1,4 +1,4 @@
-"""Placement: keys in shards, and shards in groups."""
+"""Tests for mapping keys to shards, and balancing shards across groups."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ def moved(before: list[str], after: list[str]) -> int:
     return sum(old != new for old, new in zip(before, after, strict=True))
 
 
-def test_published_vectors() -> None:
-    """Clients in other languages rely on them: a shard never changes."""
+def test_shard_of_key_matches_published_test_vectors() -> None:
+    """Clients in other languages rely on these vectors: a key's shard never changes."""
     vectors = json.loads(VECTORS.read_text(encoding="utf-8"))["vectors"]
     for vector in vectors:
         key = b64decode(vector["key_base64"]) if "key_base64" in vector else vector["key"].encode()
@@ -28,7 +28,7 @@ def test_published_vectors() -> None:
     assert len(vectors) >= 16
 
 
-def test_any_number_of_arcs() -> None:
+def test_shard_of_key_defaults_to_top_crc32_byte_and_supports_other_shard_counts() -> None:
     keys = [b"%d" % number for number in range(2_000)]
     assert all(shard_of_key(key) == zlib.crc32(key) >> 24 for key in keys)
     assert {shard_of_key(key, 1) for key in keys} == {0}
@@ -36,7 +36,7 @@ def test_any_number_of_arcs() -> None:
     assert sorted(counts) == list(range(10))
 
 
-def test_the_tag_is_between_the_first_braces() -> None:
+def test_hash_tag_is_text_in_first_braces_or_else_whole_key() -> None:
     tags = {
         b"{user:7}/cart": b"user:7",
         b"a{b}{c}": b"b",
@@ -49,7 +49,7 @@ def test_the_tag_is_between_the_first_braces() -> None:
     assert {key: extract_hash_tag(key) for key in tags} == tags
 
 
-def test_a_fifth_group_takes_a_fifth_of_the_shards() -> None:
+def test_adding_fifth_group_moves_one_fifth_of_shards() -> None:
     four = balance_shards([""] * SHARDS, ["a", "b", "c", "d"])
     assert set(Counter(four).values()) == {64}
     five = balance_shards(four, ["a", "b", "c", "d", "e"])
@@ -58,14 +58,16 @@ def test_a_fifth_group_takes_a_fifth_of_the_shards() -> None:
     assert moved(five, balance_shards(five, ["a", "b", "c", "d"])) == 51  # and they return
 
 
-def test_every_division_is_even_with_the_fewest_moves() -> None:
-    """All former owners of four shards, against all possible divisions."""
+def test_balance_shards_gives_even_assignment_with_fewest_moves() -> None:
+    """Check every previous assignment of four shards against all even assignments."""
     for groups in (["a"], ["b", "a"], ["c", "a", "b"], ["a", "b", "c", "d", "e"]):
-        divisions = [each for each in product(groups, repeat=4) if is_even(each, groups)]
+        assignments = [owners for owners in product(groups, repeat=4) if is_even(owners, groups)]
         for former in product(["", "a", "b", "c", "gone"], repeat=4):
             after = balance_shards(former, groups)
             assert is_even(after, groups)
-            assert moved(list(former), after) == min(moved(list(former), list(each)) for each in divisions)
+            assert moved(list(former), after) == min(
+                moved(list(former), list(owners)) for owners in assignments
+            )
             assert balance_shards(after, groups) == after == balance_shards(former, sorted(groups))
 
 
@@ -74,11 +76,11 @@ def is_even(owners: list[str] | tuple[str, ...], groups: list[str]) -> bool:
     return sum(sizes) == len(owners) and max(sizes) - min(sizes) <= 1
 
 
-def test_without_groups_no_shard_has_an_owner() -> None:
+def test_balance_shards_without_groups_leaves_all_shards_unassigned() -> None:
     assert balance_shards(["a", "", "b"], []) == ["", "", ""]
 
 
-def test_story_compares_ring_with_modulo() -> None:
+def test_hashing_explanation_reports_fewer_moves_for_ring_than_modulo() -> None:
     text = describe_ring_vs_modulo_hashing()
     assert "With hash % n, 75% move" in text
     assert "With the ring, 25% move" in text

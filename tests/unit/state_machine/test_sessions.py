@@ -1,4 +1,4 @@
-"""Sessions: each batch at most once; one that its node hasn't given up is admitted, whatever the order."""
+"""Tests for ``BatchDeduplicator``: batches apply at most once, and are dropped only if abandoned or stale."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ BATCHES = st.builds(
 
 
 class Known:
-    """What the docstring of ``session`` says, word for word, without forgetting anything."""
+    """A naive model of the deduplication rules that never discards anything."""
 
     def __init__(self) -> None:
         self.seen: list[BatchId] = []
         self.applied: set[tuple[str, int, int]] = set()
 
     def admit(self, batch: BatchId) -> bool:
-        life = (batch.node, batch.incarnation)
+        origin = (batch.node, batch.incarnation)
         newest = max((b.incarnation for b in self.seen if b.node == batch.node), default=batch.incarnation)
-        admitted = [b for b in self.seen if (b.node, b.incarnation) == life and self._is_applied(b)]
+        admitted = [b for b in self.seen if (b.node, b.incarnation) == origin and self._is_applied(b)]
         low = max((b.low_watermark for b in admitted), default=1)
         self.seen.append(batch)
-        if batch.incarnation < newest or batch.seq < max(low, 1) or (*life, batch.seq) in self.applied:
+        if batch.incarnation < newest or batch.seq < max(low, 1) or (*origin, batch.seq) in self.applied:
             return False
-        self.applied.add((*life, batch.seq))
+        self.applied.add((*origin, batch.seq))
         return True
 
     def _is_applied(self, batch: BatchId) -> bool:
@@ -41,18 +41,18 @@ class Known:
 
 
 @given(st.lists(BATCHES, max_size=40))
-def test_against_the_naive_model(batches: list[BatchId]) -> None:
+def test_batch_deduplicator_matches_naive_model(batches: list[BatchId]) -> None:
     sessions = BatchDeduplicator()
-    known = Known()
-    names: dict[tuple[str, int, int], BatchId] = {}  # one name, one batch: its low never changes
+    model = Known()
+    names: dict[tuple[str, int, int], BatchId] = {}  # copies of a batch have the same low watermark
     for given_batch in batches:
         name = (given_batch.node, given_batch.incarnation, given_batch.seq)
         batch = names.setdefault(name, given_batch)
-        assert sessions.record_if_new(batch) == known.admit(batch), batch
+        assert sessions.record_if_new(batch) == model.admit(batch), batch
 
 
 class Node:
-    """Makes batches as a replica does: ``low`` is the oldest that it still cares about."""
+    """Creates batch IDs like a replica: the low watermark is the oldest pending sequence number."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
@@ -66,7 +66,9 @@ class Node:
 
 
 @given(rng=st.randoms(use_true_random=False), given_up=st.booleans())
-def test_any_order_with_repeats_applies_each_batch_once(rng: random.Random, given_up: bool) -> None:
+def test_reordered_duplicate_batches_apply_exactly_once_unless_abandoned(
+    rng: random.Random, given_up: bool
+) -> None:
     sessions = BatchDeduplicator()
     node = Node(rng)
     in_flight: list[BatchId] = []  # copies, as leaders may hold them
@@ -94,8 +96,7 @@ def test_any_order_with_repeats_applies_each_batch_once(rng: random.Random, give
 
 
 @given(st.randoms(use_true_random=False))
-def test_memory_is_bounded_by_what_is_above_the_low_mark(rng: random.Random) -> None:
-    """One row a node; in a row, nothing below the newest low mark."""
+def test_session_stores_no_sequence_numbers_below_low_watermark(rng: random.Random) -> None:
     sessions = BatchDeduplicator()
     node = Node(rng)
     for _ in range(300):
@@ -110,7 +111,7 @@ def test_memory_is_bounded_by_what_is_above_the_low_mark(rng: random.Random) -> 
         assert all(seq >= row.low_watermark for seq in row.applied_seqs)
 
 
-def test_batches_settled_in_order_leave_one_number_behind() -> None:
+def test_in_order_batches_leave_only_latest_sequence_number_stored() -> None:
     sessions = BatchDeduplicator()
     for incarnation in (1, 2):
         for seq in range(1, 1001):
@@ -119,7 +120,7 @@ def test_batches_settled_in_order_leave_one_number_behind() -> None:
     assert (row.incarnation, row.low_watermark, row.applied_seqs) == (2, 1000, {1000})
 
 
-def test_a_new_life_ends_the_old_one() -> None:
+def test_batches_from_older_incarnation_of_same_node_are_dropped() -> None:
     sessions = BatchDeduplicator()
     assert sessions.record_if_new(BatchId("n1", 1, 1, 1))
     assert sessions.record_if_new(BatchId("n1", 3, 1, 1))
@@ -129,7 +130,7 @@ def test_a_new_life_ends_the_old_one() -> None:
     assert sessions.record_if_new(BatchId("n2", 1, 1, 1)), "lives are each node's own"
 
 
-def test_a_batch_given_up_before_it_came_is_dropped() -> None:
+def test_late_batch_below_low_watermark_is_dropped() -> None:
     sessions = BatchDeduplicator()
     assert sessions.record_if_new(BatchId("n1", 1, 5, 4))
     assert not sessions.record_if_new(BatchId("n1", 1, 3, 1))

@@ -1,8 +1,8 @@
-"""Every order of steps in which shards can move, with the real rules and decisions.
+"""Tests for the shard move protocol, by model checking its real transition and planning functions.
 
-Each step that was ever sent may arrive at any later time, repeatedly, or never. Movers may die and be
-replaced, an operator may give up a move at any moment, and a group may be restored from a backup. A
-breadth-first search visits all states that this can lead to.
+Each step that was ever sent may arrive at any later time, repeatedly, or never. Movers may crash and be
+replaced, an operator may abort a move at any time, and a group may be restored from a backup. A breadth-first
+search visits all reachable states.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ class Message(NamedTuple):
     group: str
     step: ShardingStep
     epoch: int
-    writes: int = 0  # that ACTIVATE takes along
-    stage: ShardStage = ShardStage.NONE  # that CONFIRM sets
+    writes: int = 0  # the writes that ActivateShard carries
+    stage: ShardStage = ShardStage.NONE  # the stage that ConfirmGroup sets
 
 
 class Backup(NamedTuple):
-    """``is_restored``: the group has this state again, and must not serve before it is confirmed."""
+    """A group's backup. Once ``is_restored`` is set, the group must not serve until it is confirmed."""
 
     group: str
     held: LocalShardState
@@ -46,7 +46,7 @@ class Backup(NamedTuple):
 
 
 class World(NamedTuple):
-    """One shard. ``groups``: what each has of it, and how many writes that includes."""
+    """The global state of one shard. ``groups`` has each group's local state and write count."""
 
     groups: tuple[tuple[LocalShardState, int], ...]
     owner: ShardOwnership
@@ -111,7 +111,7 @@ def after_backups(world: World) -> Iterator[tuple[str, World]]:
     if backup is None:
         return
     name, held, writes, is_restored = backup
-    if not held.epoch and not is_restored:  # it is to be made
+    if not held.epoch and not is_restored:  # the backup hasn't been taken yet
         made = Backup(
             name, world.held(name)._replace(epoch=max(1, world.held(name).epoch)), world.writes(name)
         )
@@ -175,7 +175,7 @@ class Found(NamedTuple):
 
 
 def search(groups: int, moves: int, advance: Advance = compute_next_shard_state, restored: str = "") -> Found:
-    """``restored``: a group that may be restored from a backup, once."""
+    """Explore all reachable states. The group named by ``restored`` may be restored from a backup once."""
     first = begin(groups)
     if restored:
         first = first._replace(backup=Backup(restored, LocalShardState(), 0))
@@ -185,59 +185,63 @@ def search(groups: int, moves: int, advance: Advance = compute_next_shard_state,
         world = queue.popleft()
         for _, after in following(world, moves, advance):
             if after not in before:
-                if (found := fault(after)) is not None:
-                    return Found(len(before), found, 0)
+                if (violation := fault(after)) is not None:
+                    return Found(len(before), violation, 0)
                 before[after] = []
                 queue.append(after)
             before[after].append(world)
-    settled = [each for each in before if each.serves(each.owner.group)]
+    settled = [state for state in before if state.serves(state.owner.group)]
     reached = set(settled)
     queue = deque(settled)
     while queue:
-        for each in before[queue.popleft()]:
-            if each not in reached:
-                reached.add(each)
-                queue.append(each)
+        for predecessor in before[queue.popleft()]:
+            if predecessor not in reached:
+                reached.add(predecessor)
+                queue.append(predecessor)
     return Found(len(before), None, len(before) - len(reached))
 
 
-def test_no_order_of_steps_loses_a_write_or_has_two_owners() -> None:
-    found = search(groups=2, moves=2)
-    assert found.states > 1_000
-    assert found[1:] == (None, 0)
+def test_shard_moves_between_two_groups_never_lose_writes_or_have_two_owners() -> None:
+    result = search(groups=2, moves=2)
+    assert result.states > 1_000
+    assert result[1:] == (None, 0)
 
 
 @pytest.mark.deep
-def test_three_groups_and_three_moves() -> None:
-    found = search(groups=3, moves=3)
-    assert found.states > 100_000
-    assert found[1:] == (None, 0)
+def test_shard_moves_among_three_groups_never_lose_writes_or_have_two_owners() -> None:
+    result = search(groups=3, moves=3)
+    assert result.states > 100_000
+    assert result[1:] == (None, 0)
 
 
 @pytest.mark.parametrize("group", ["a", "b"])
 @pytest.mark.deep
-def test_a_group_that_is_restored_from_a_backup(group: str) -> None:
-    found = search(2, 2, restored=group)
-    assert found.states > 5_000
-    assert found[1:] == (None, 0)
+def test_restoring_group_from_backup_never_leaves_shard_stuck_or_with_two_owners(group: str) -> None:
+    result = search(2, 2, restored=group)
+    assert result.states > 5_000
+    assert result[1:] == (None, 0)
 
 
-def test_a_restored_group_must_be_confirmed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_check_finds_two_owners_if_restored_group_skips_confirmation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(World, "is_confirmed", lambda world, name: True)
     assert search(2, 2, restored="a").fault == "two groups serve"
 
 
-def test_epochs_are_needed() -> None:
-    def careless(held: LocalShardState, step: ShardingStep, epoch: int) -> LocalShardState | None:
+def test_model_check_finds_violation_if_shard_activation_ignores_epoch() -> None:
+    def ignore_epoch(held: LocalShardState, step: ShardingStep, epoch: int) -> LocalShardState | None:
         return compute_next_shard_state(held, step, held.epoch if step is steps.ActivateShard else epoch)
 
-    assert search(2, 3, careless).fault
+    assert search(2, 3, ignore_epoch).fault
 
 
-def test_a_refusal_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The source must not continue because someone gave up the move: the target may be activated later."""
+def test_model_check_finds_two_owners_if_abort_unfreezes_source_immediately(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The source must wait until the target has rejected the move, or the target may be activated later."""
 
-    def careless(
+    def unfreeze_on_abort(
         owner: ShardOwnership, held: Callable[[str], LocalShardState]
     ) -> SendMoveStep | ShardOwnership | None:
         here = held(owner.group)
@@ -245,5 +249,5 @@ def test_a_refusal_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
             return SendMoveStep(owner.group, steps.UnfreezeShard)
         return owners.plan_next_move_action(owner, held)
 
-    monkeypatch.setattr(f"{__name__}.plan_next_move_action", careless)
+    monkeypatch.setattr(f"{__name__}.plan_next_move_action", unfreeze_on_abort)
     assert search(2, 2).fault == "two groups serve"

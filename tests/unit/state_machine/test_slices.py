@@ -1,4 +1,4 @@
-"""A large command is applied in short slices, and nothing shows half of it."""
+"""Tests for applying large commands in short slices, without exposing partial results."""
 
 from __future__ import annotations
 
@@ -84,8 +84,8 @@ def filled(keys: int, slice_rows: int = SLICE_ROWS) -> Driven:
         Put(b"k%06d" % n, b"v", lease=LEASE * (n % 3 == 1), ttl_ms=10**6 * (n % 3 == 2)) for n in range(keys)
     ]
     Random(1).shuffle(puts)
-    for some in batched([*puts, Put(QUEUE.entry_key(b"1"), b"", lease=LEASE)], 300):
-        assert isinstance(driven.do(encode(Txn([], some, []))), TxnResult)
+    for batch in batched([*puts, Put(QUEUE.entry_key(b"1"), b"", lease=LEASE)], 300):
+        assert isinstance(driven.do(encode(Txn([], batch, []))), TxnResult)
     driven.machine.store.rows_per_slice = slice_rows
     return driven
 
@@ -129,7 +129,7 @@ def visible(machine: KvMachine) -> Any:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_readers_see_all_of_it_or_nothing_wherever_the_slices_end(name: str) -> None:
+def test_sliced_command_is_atomic_to_readers_and_matches_unsliced_result(name: str) -> None:
     sliced = filled(900, 100).machine
     whole = filled(900, 10**6).machine
     before = visible(sliced)
@@ -147,7 +147,7 @@ def test_readers_see_all_of_it_or_nothing_wherever_the_slices_end(name: str) -> 
 
 
 @pytest.mark.parametrize("first", range(0, 24, 2))
-def test_a_snapshot_of_the_store_may_begin_and_be_read_between_any_slices(first: int) -> None:
+def test_store_snapshot_opened_and_read_between_slices_is_consistent(first: int) -> None:
     machine = filled(2_400, 400).machine
     store = machine.store
     snapshots = [machine.store.open_snapshot()]
@@ -170,8 +170,8 @@ def test_a_snapshot_of_the_store_may_begin_and_be_read_between_any_slices(first:
 
 @pytest.mark.deep
 @pytest.mark.parametrize("name", COMMANDS)
-def test_each_slice_is_short(name: str) -> None:
-    """Counted in function calls. There are more keys than a slice may make calls."""
+def test_each_slice_of_large_command_makes_bounded_number_of_function_calls(name: str) -> None:
+    """The bound equals the number of keys, so no slice can make a call for every key."""
     machine = filled(30_000).machine
     calls = [0]
 
@@ -186,7 +186,7 @@ def test_each_slice_is_short(name: str) -> None:
     assert max(calls) < 30_000 < sum(calls)
 
 
-def test_a_page_from_before_a_large_revision_catches_up_in_steps() -> None:
+def test_range_reader_catches_up_with_large_deletion_in_several_steps() -> None:
     machine = filled(5_000).machine
     reader = RangeReader(machine.store, machine.store.revision, b"k", b"l")
     apply(machine, "deletion")
@@ -194,7 +194,7 @@ def test_a_page_from_before_a_large_revision_catches_up_in_steps() -> None:
     assert reader.count() == len(reader.read_page(10_000).items) == 5_000
 
 
-def test_the_next_write_does_not_push_a_large_revision_out_of_the_history(
+def test_next_write_does_not_evict_oversized_revision_from_history(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     driven = filled(5_000)
@@ -205,8 +205,8 @@ def test_the_next_write_does_not_push_a_large_revision_out_of_the_history(
     assert len(list(driven.machine.store.changes_since(before))) == 5_001
 
 
-def test_a_deletion_whose_leases_cost_too_much_does_no_unpaid_work() -> None:
-    """Else one batch could hold up all nodes for hours."""
+def test_over_budget_deletion_of_leased_keys_stops_within_budget_and_deletes_nothing() -> None:
+    """Otherwise, one batch could block all nodes for hours."""
     machine = filled(3_000, 100).machine
     machine.work_limit = 30_000
     data = machine.encode_batch(
@@ -216,7 +216,7 @@ def test_a_deletion_whose_leases_cost_too_much_does_no_unpaid_work() -> None:
     assert machine.store.count(b"k", b"l") == 3_000
 
 
-def test_a_snapshot_leaves_nothing_of_the_command_that_it_overtakes() -> None:
+def test_replacing_store_contents_mid_command_clears_emptied_leases() -> None:
     machine = filled(900, 100).machine
     other = filled(9).machine
     data = machine.encode_batch(BatchId("n2", 1, 1, 1), [encode(COMMANDS["deletion"])])

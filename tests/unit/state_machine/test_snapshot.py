@@ -1,4 +1,4 @@
-"""A machine written out while it goes on, and read back, is the machine that it was."""
+"""Tests for exporting a state machine snapshot during writes, and for restoring it."""
 
 from __future__ import annotations
 
@@ -50,12 +50,12 @@ def apply(machine: KvMachine, batches: Iterable[Batch]) -> list[Any]:
     during=st.lists(BATCHES | st.none(), max_size=12),
     after=st.lists(BATCHES, max_size=6),
 )
-def test_a_machine_restored_goes_on_as_the_one_exported(
+def test_machine_restored_from_export_during_writes_behaves_like_original(
     before: list[Batch], during: list[Batch | None], after: list[Batch]
 ) -> None:
     machine = KvMachine()
-    still = KvMachine()
-    assert apply(machine, before) == apply(still, before)
+    idle = KvMachine()
+    assert apply(machine, before) == apply(idle, before)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(store_snapshot, "MAX_CHUNK_ROWS", 2)
         patch.setattr(store_snapshot, "MAX_VISITED_ROWS", 3)
@@ -69,17 +69,17 @@ def test_a_machine_restored_goes_on_as_the_one_exported(
                 meanwhile += [(batch, apply(machine, [batch]))]
         chunks += export
         chunks = [chunk for chunk in chunks if chunk]
-        assert chunks == chunks_of(still), "the same as if nothing had been written meanwhile"
+        assert chunks == chunks_of(idle), "the same as if nothing had been written meanwhile"
     other = restored(chunks)
-    assert seen(other) == seen(still)
+    assert seen(other) == seen(idle)
     for batch, results in meanwhile:
         assert apply(other, [batch]) == results
     assert apply(other, after) == apply(machine, after)
     assert chunks_of(other) == chunks_of(machine)
 
 
-def test_a_large_machine_under_writes() -> None:
-    """Several buckets and pieces: keys change, come and go on both sides of where the export stands."""
+def test_large_export_is_unaffected_by_concurrent_puts_and_deletes() -> None:
+    """Keys are updated, created and deleted on both sides of the export's position, over several chunks."""
     rng = random.Random(2)
     machine = filled(6_000)
     before = chunks_of(machine)
@@ -101,7 +101,7 @@ def test_a_large_machine_under_writes() -> None:
     assert seen(restored(chunks)) == state, "empty chunks change nothing"
 
 
-def test_the_last_keys_may_go() -> None:
+def test_export_includes_last_keys_even_if_deleted_before_being_read() -> None:
     machine = filled(3_000)
     before = chunks_of(machine)
     names = [name for name, _ in seen(machine)[1]]
@@ -120,10 +120,10 @@ def test_the_last_keys_may_go() -> None:
         store_snapshot.MAX_VISITED_ROWS + 1,
     ],
 )
-def test_each_step_looks_at_few_rows_however_many_came_later(
+def test_export_step_visits_bounded_number_of_rows_despite_many_new_keys(
     old: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where one step ends and the next begins stands a key that belongs to the export."""
+    """A key that belongs to the export lies at the boundary between two steps."""
     machine = KvMachine()
     for name in (b"%06d" % (old - 1), b"z"):
         machine.store.put(name, b"", None)
@@ -132,23 +132,23 @@ def test_each_step_looks_at_few_rows_however_many_came_later(
     for number in range(5 * store_snapshot.MAX_VISITED_ROWS):
         if number != old - 1:
             machine.store.put(b"%06d" % number, b"", None)
-    looked_at: list[bytes] = []
+    visited: list[bytes] = []
 
     def mod_revision_of(row: bytes) -> int:
-        looked_at.append(row)
+        visited.append(row)
         return row_module.unpack_mod_revision(row)
 
     monkeypatch.setattr(store_snapshot, "unpack_mod_revision", mod_revision_of)
     chunks = [next(export) for _ in before[:-1]]
     for _ in range(5):
         assert next(export) == b""
-        assert len(looked_at) == store_snapshot.MAX_VISITED_ROWS
-        looked_at.clear()
+        assert len(visited) == store_snapshot.MAX_VISITED_ROWS
+        visited.clear()
     assert [*chunks, *export] == before
 
 
-def test_where_chunks_end_does_not_depend_on_what_came_later() -> None:
-    """The first is interrupted by more new keys than one step looks at."""
+def test_export_chunk_boundaries_do_not_depend_on_later_writes() -> None:
+    """The first chunk's range gains more new keys than one step visits."""
     machine = KvMachine()
     for number in range(900):
         machine.store.put(b"%c%06d" % (b"a" if number < 300 else b"z", number), bytes(100), None)
@@ -160,7 +160,7 @@ def test_where_chunks_end_does_not_depend_on_what_came_later() -> None:
     assert [chunk for chunk in export if chunk] == before
 
 
-def test_chunks_are_about_64_kib() -> None:
+def test_key_chunks_are_limited_to_about_64_kib_and_by_row_count() -> None:
     *full, last = key_chunks(filled(6_000))
     assert full
     assert all(64 << 10 <= len(chunk) <= 70 << 10 for chunk in full)
@@ -171,11 +171,11 @@ def test_chunks_are_about_64_kib() -> None:
     assert len(key_chunks(small)) == 3
 
 
-def test_an_export_keeps_only_what_changes_and_is_not_read_yet() -> None:
+def test_store_snapshot_retains_only_changed_rows_that_are_still_unread() -> None:
     machine = filled(3_000)
     names = [name for name, _ in seen(machine)[1]]
-    past = machine.store.open_snapshot()
-    assert past.read_chunk()
+    snapshot = machine.store.open_snapshot()
+    assert snapshot.read_chunk()
     for _ in range(3):
         for name in [names[0], names[-1], names[-2]]:
             machine.store.put(name, b"again", None)
@@ -184,15 +184,15 @@ def test_an_export_keeps_only_what_changes_and_is_not_read_yet() -> None:
         machine.store.put(b"~new", b"again", None)
         machine.store.delete(b"~new")
         machine.store.put(names[-3], b"anew", None)
-    assert sorted(key for key, _ in past._retained_rows) == names[-3:]
-    assert past.retained_bytes == sum(len(key) + len(row) for key, row in past._retained_rows)
-    while not past.is_exhausted:
-        past.read_chunk()
-    assert not past._retained_rows
-    assert past.retained_bytes == 0
+    assert sorted(key for key, _ in snapshot._retained_rows) == names[-3:]
+    assert snapshot.retained_bytes == sum(len(key) + len(row) for key, row in snapshot._retained_rows)
+    while not snapshot.is_exhausted:
+        snapshot.read_chunk()
+    assert not snapshot._retained_rows
+    assert snapshot.retained_bytes == 0
 
 
-def test_few_exports_at_a_time() -> None:
+def test_export_beyond_open_snapshot_limit_raises_until_another_closes_or_finishes() -> None:
     machine = filled(2_000)
     export, *others = [machine.export() for _ in range(MAX_OPEN_SNAPSHOTS)]
     next(export)
@@ -206,29 +206,28 @@ def test_few_exports_at_a_time() -> None:
     with pytest.raises(RuntimeError):
         machine.export()
     assert len(list(second)) > 2
-    third = machine.export()  # one that came to its end needs no closing
-    assert len({tuple(filter(None, each)) for each in [*others, third]}) == 1
+    third = machine.export()  # an exhausted export closes automatically
+    assert len({tuple(filter(None, exporter)) for exporter in [*others, third]}) == 1
 
 
-def test_exports_of_several_moments_at_once() -> None:
-    """Each is of the moment it was begun at, whatever is written between their steps."""
+def test_concurrent_exports_each_reflect_state_at_their_start() -> None:
     rng = random.Random(3)
     machine = filled(3_000)
     names = [name for name, _ in seen(machine)[1]]
-    begun: list[tuple[StateExporter, list[bytes], list[bytes]]] = []
+    open_exports: list[tuple[StateExporter, list[bytes], list[bytes]]] = []
     for _ in range(MAX_OPEN_SNAPSHOTS - 1):
-        begun.append((machine.export(), [], chunks_of(machine)))
-        for export, read, _ in begun:
+        open_exports.append((machine.export(), [], chunks_of(machine)))
+        for export, read, _ in open_exports:
             read.append(next(export))
         for name in rng.sample(names, 300):
             machine.store.put(name, rng.randbytes(8), None)
         for name in rng.sample(names, 100):
             machine.store.delete(name)
-    for export, read, chunks in begun:
+    for export, read, chunks in open_exports:
         assert [chunk for chunk in (*read, *export) if chunk] == chunks
 
 
-def test_an_export_that_ended_keeps_nothing() -> None:
+def test_closed_or_exhausted_export_retains_no_rows() -> None:
     machine = filled(2_000)
     last = seen(machine)[1][-1][0]
     for end in (StateExporter.close, list):
@@ -239,15 +238,15 @@ def test_an_export_that_ended_keeps_nothing() -> None:
         assert not export._store_snapshot._retained_rows
 
 
-def test_a_machine_is_itself_until_its_restore_is_finished() -> None:
+def test_restore_replaces_state_only_at_finish_and_leaves_open_export_intact() -> None:
     source = filled(3_000)
     machine = filled(2_000, seed=5)
     store = machine.store
     state = seen(machine)
-    going_on = machine.export()
+    open_export = machine.export()
     expected = chunks_of(filled(2_000, seed=5))
     restore = machine.create_restorer()
-    chunks = [next(going_on)]
+    chunks = [next(open_export)]
     for chunk in chunks_of(source):
         assert seen(machine) == state
         restore.feed(chunk)
@@ -257,12 +256,12 @@ def test_a_machine_is_itself_until_its_restore_is_finished() -> None:
     assert apply(machine, [(BatchId("n1", 1, 1, 1), [encode_put(b"k", b"")])]) == apply(
         source, [(BatchId("n1", 1, 1, 1), [encode_put(b"k", b"")])]
     )
-    chunks += going_on
+    chunks += open_export
     assert chunks == expected, "an export goes on to its end"
     assert chunks_of(machine) == chunks_of(source)
 
 
-def test_a_session_lasts() -> None:
+def test_batch_deduplication_survives_snapshot_restore() -> None:
     machine = KvMachine()
     batches = [
         (BatchId("n1", 2, seq, low), [encode_put(b"k", b"%d" % seq)])
@@ -270,8 +269,8 @@ def test_a_session_lasts() -> None:
     ]
     apply(machine, batches)
     other = restored(chunks_of(machine))
-    for refused in (*batches, (BatchId("n1", 1, 9, 1), []), (BatchId("n1", 2, 2, 1), [])):
-        (applied,) = apply(other, [refused])
+    for dropped in (*batches, (BatchId("n1", 1, 9, 1), []), (BatchId("n1", 2, 2, 1), [])):
+        (applied,) = apply(other, [dropped])
         assert applied is not None
         assert applied.results is None
     (applied,) = apply(other, [(BatchId("n1", 2, 3, 1), [encode_put(b"k", b"")])])
@@ -279,7 +278,7 @@ def test_a_session_lasts() -> None:
     assert applied.results == [PutResult(5, 5)]
 
 
-def test_the_former_store_is_freed_bit_by_bit() -> None:
+def test_store_replaced_by_restore_is_freed_incrementally() -> None:
     machine = filled(20_000)
     restore = machine.create_restorer()
     for chunk in chunks_of(KvMachine()):
@@ -292,4 +291,4 @@ def test_the_former_store_is_freed_bit_by_bit() -> None:
         sizes.append(len(machine._buckets_to_free))
     assert sizes[0] < before
     assert sizes[-1] == 0
-    assert all(one - other <= 8 for one, other in zip([before, *sizes], sizes, strict=False))
+    assert all(earlier - later <= 8 for earlier, later in zip([before, *sizes], sizes, strict=False))

@@ -1,4 +1,4 @@
-"""The bytes of a machine's chunks, which are in files; and bytes that are no machine's."""
+"""Tests for the on-disk format of snapshot chunks, and for the rejection of invalid chunks."""
 
 from __future__ import annotations
 
@@ -48,12 +48,12 @@ def row(create: int = 1, mod: int = 2, version: int = 1, size: int = 0, rest: by
     return pack("<QQQI", create, mod, version, size) + rest
 
 
-def test_golden_bytes() -> None:
+def test_exported_snapshot_matches_golden_bytes() -> None:
     assert [chunk.hex() for chunk in sample().export()] == [bytes.fromhex(line).hex() for line in GOLDEN]
 
 
 def head(revision: int, keys: int, sessions: int) -> list[int]:
-    """Of a machine without leases, idempotency keys and history."""
+    """Return the snapshot header of a machine without leases, idempotency keys or history."""
     return [3, revision, keys, sessions, 1, 0, revision, 0, 1, 0, 0, 0, 0, 0]
 
 
@@ -69,7 +69,8 @@ def feed(*chunks: Any) -> KvMachine:
     return restore.finish()
 
 
-def test_what_the_broken_ones_are_made_of_is_sound() -> None:
+def test_valid_handcrafted_chunks_restore_expected_key_count() -> None:
+    """The cases in ``BROKEN`` are derived from these chunks."""
     assert len(feed(HEAD, SESSION, ROWS).store) == 2
     assert len(feed(HEAD, SESSION, ROWS[:2], ROWS[2:]).store) == 2
     assert len(feed(head(0, 0, 0)).store) == 0
@@ -131,33 +132,33 @@ BROKEN: dict[str, tuple[list[Any], str]] = {
 
 
 @pytest.mark.parametrize("name", BROKEN)
-def test_what_no_machine_wrote_is_refused(name: str) -> None:
+def test_invalid_snapshot_chunks_raise_value_error_naming_problem(name: str) -> None:
     chunks, message = BROKEN[name]
     with pytest.raises(ValueError, match=message):
         feed(*chunks)
 
 
-def test_an_unknown_version_is_no_damage() -> None:
+def test_unknown_snapshot_version_raises_different_error_than_corruption() -> None:
     with pytest.raises(UnknownSnapshotVersion):
         feed([VERSION + 1, 3, 2, 1])
-    with pytest.raises(ValueError, match="numbers") as damage:
+    with pytest.raises(ValueError, match="numbers") as corruption:
         feed(HEAD[:3])
-    assert not isinstance(damage.value, UnknownSnapshotVersion)
+    assert not isinstance(corruption.value, UnknownSnapshotVersion)
 
 
-def test_after_an_error_and_after_the_end_there_is_no_way_on() -> None:
+def test_restorer_rejects_further_calls_after_error_or_finish() -> None:
     machine = KvMachine()
-    spoilt = machine.create_restorer()
+    failed = machine.create_restorer()
     finished = machine.create_restorer()
     with pytest.raises(ValueError, match="can't be decoded"):
-        spoilt.feed(b"\xc1")
+        failed.feed(b"\xc1")
     for chunk in sample().export():
         finished.feed(chunk)
     finished.finish()
     machine.store.put(b"later", b"", None)
     calls: list[Callable[[], object]] = [
-        lambda: spoilt.feed(msgpack.packb(head(0, 0, 0))),
-        spoilt.finish,
+        lambda: failed.feed(msgpack.packb(head(0, 0, 0))),
+        failed.finish,
         lambda: finished.feed(msgpack.packb([b"c", row()])),
         finished.finish,
     ]
@@ -185,7 +186,7 @@ CHUNKS = st.one_of(st.binary(max_size=40), (VALUES | SESSIONS | ROW_CHUNKS).map(
 @pytest.mark.deep
 @examples(300)
 @given(first=HEADS, chunks=st.lists(CHUNKS, max_size=4))
-def test_whatever_is_fed_is_refused_or_makes_a_sound_machine(first: list[int], chunks: list[bytes]) -> None:
+def test_random_chunks_are_rejected_or_restore_usable_machine(first: list[int], chunks: list[bytes]) -> None:
     try:
         machine = feed(msgpack.packb(first), *chunks)
     except ValueError:
@@ -204,8 +205,8 @@ def chunks_of(machine: KvMachine) -> list[bytes]:
 
 @pytest.mark.parametrize("fed", [[], [HEAD], [HEAD, SESSION]], ids=["head", "session", "rows"])
 @pytest.mark.parametrize("claim", ["dc 0004", "dc 07d0", "dc e000", "dd ffffffff", "df ffffffff"])
-def test_arrays_in_arrays_take_no_memory(fed: list[Any], claim: str) -> None:
-    """Each claims to hold many more values than there are bytes."""
+def test_nested_arrays_with_false_lengths_are_rejected_in_bounded_memory(fed: list[Any], claim: str) -> None:
+    """Each nested header declares many more values than there are bytes."""
     tracemalloc.start()
     try:
         with pytest.raises(ValueError, match="can't be decoded"):
@@ -217,7 +218,7 @@ def test_arrays_in_arrays_take_no_memory(fed: list[Any], claim: str) -> None:
 
 @given(st.integers(0, 10**6), st.sampled_from(range(256)))
 @example(17768, 85)  # a row of the history becomes a number
-def test_a_changed_byte_is_refused_or_makes_a_sound_machine(place: int, byte: int) -> None:
+def test_snapshot_with_changed_byte_is_rejected_or_restores_exportable_machine(place: int, byte: int) -> None:
     chunks = [bytearray(chunk) for chunk in sample().export()]
     chunk = chunks[place % len(chunks)]
     chunk[place // len(chunks) % len(chunk)] = byte

@@ -1,4 +1,4 @@
-"""What is said of a snapshot's chunks without a machine."""
+"""Tests for ``SnapshotChecker``, which validates snapshot chunks without building a state machine."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from tests.support.state_machine.snapshots import chunks_of, newer, sample
 
 
 def surveyed(chunks: list[bytes]) -> SnapshotChecker:
-    survey = SnapshotChecker()
+    checker = SnapshotChecker()
     for chunk in chunks:
-        survey.feed(chunk)
-    survey.finish()
-    return survey
+        checker.feed(chunk)
+    checker.finish()
+    return checker
 
 
-def test_it_says_what_there_is() -> None:
+def test_snapshot_checker_reports_revision_and_key_count() -> None:
     machine = sample()
-    survey = surveyed(chunks_of(machine))
-    assert (survey.revision, survey.key_count) == (machine.store.revision, 3_001)
+    checker = surveyed(chunks_of(machine))
+    assert (checker.revision, checker.key_count) == (machine.store.revision, 3_001)
 
 
 def without_a_row(chunks: list[bytes]) -> list[bytes]:
@@ -40,7 +40,7 @@ def without_a_row(chunks: list[bytes]) -> list[bytes]:
         (newer, UnknownSnapshotVersion, f"version {VERSION + 1}"),
     ],
 )
-def test_it_refuses_what_no_machine_can_be_restored_from(
+def test_snapshot_checker_rejects_missing_extra_or_reordered_data_and_newer_version(
     spoil: Callable[[list[bytes]], list[bytes]], error: type[ValueError], message: str
 ) -> None:
     with pytest.raises(error, match=message):

@@ -1,4 +1,4 @@
-"""The store against a dict that is sorted anew for every page."""
+"""Tests for ``Store``: puts, deletes and paged reads, compared with a dict model."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from raftkv.state_machine.store.store import Item, ItemPage, Store, prefix_end
 from tests.support.scale import examples
 
-# Few bytes, short keys: collisions, prefixes of one another, and both ends of the order.
+# Short keys from a small alphabet produce collisions, shared prefixes, and the lowest and highest bytes.
 KEYS = st.binary(max_size=3).map(lambda key: bytes(b"\x00\x61\x62\xff"[byte % 4] for byte in key))
 
 
@@ -77,12 +77,12 @@ TestStore = StoreAgainstModel.TestCase
 
 
 @given(prefix=KEYS, key=st.binary(max_size=5) | KEYS)
-def test_a_prefix_is_a_range(prefix: bytes, key: bytes) -> None:
+def test_range_up_to_prefix_end_contains_exactly_keys_with_prefix(prefix: bytes, key: bytes) -> None:
     end = prefix_end(prefix)
     assert (prefix <= key and (end is None or key < end)) == key.startswith(prefix)
 
 
-def test_a_deleted_key_begins_anew() -> None:
+def test_recreated_key_has_version_one_and_new_create_revision() -> None:
     store = Store()
     store.put(b"k", b"1", "text/plain")
     store.put(b"k", b"2", None)
@@ -91,7 +91,7 @@ def test_a_deleted_key_begins_anew() -> None:
     assert store.get(b"k") == Item(b"3", 4, 4, 1, None)
 
 
-def test_a_page_ends_early_at_its_bound_in_bytes_but_never_empty() -> None:
+def test_read_page_stops_at_byte_limit_but_returns_at_least_one_item() -> None:
     store = Store()
     for key in (b"a", b"b", b"c"):
         store.put(key, b"x" * 100, None)

@@ -1,4 +1,4 @@
-"""The times of changes follow from the log, never decrease, and are in snapshots."""
+"""Tests for ``Timeline``: history time is derived from the log, and stays monotonic across clock rewinds."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ YEAR = 365 * 86_400_000
 
 
 class Clocks:
-    """``true_ms`` has passed since the start, and the clocks are ``error_ms`` ahead."""
+    """A timeline with a wall clock that is ``error_ms`` ahead. ``true_ms`` is the real elapsed time."""
 
     def __init__(self, error_ms: int = 0) -> None:
         self.timeline = Timeline()
@@ -29,7 +29,7 @@ class Clocks:
         return START + self.true_ms + self.error_ms
 
     def run(self, seconds: int) -> int:
-        """A batch each second. Returns the time of the last."""
+        """Apply one batch per second, and return the last batch's history time."""
         for _ in range(seconds):
             self.true_ms += 1000
             self.timeline.advance(self.wall_ms, self.true_ms)
@@ -44,7 +44,7 @@ class Clocks:
         return self.timeline.resolve_wall_time(wall_ms, self.wall_ms, self.true_ms, is_relative=False)
 
 
-def test_a_late_batch_is_no_setback() -> None:
+def test_isolated_old_timestamp_is_not_recorded_as_clock_rewind() -> None:
     timeline = Timeline()
     for stamp_ms, cluster_ms, expected_ms in [
         (START, 1, START),
@@ -61,7 +61,7 @@ def test_a_late_batch_is_no_setback() -> None:
 
 @pytest.mark.parametrize("seconds_since", [1, 3, 4, 60])
 @pytest.mark.parametrize("step_ms", [3_000, 30_000, YEAR])
-def test_an_age_is_exact_across_a_setback(step_ms: int, seconds_since: int) -> None:
+def test_relative_time_resolves_exactly_across_clock_rewind(step_ms: int, seconds_since: int) -> None:
     clocks = Clocks(step_ms)
     then_ms = clocks.run(5)
     clocks.run(5)
@@ -72,7 +72,7 @@ def test_an_age_is_exact_across_a_setback(step_ms: int, seconds_since: int) -> N
     assert (clocks.timeline.to_wall_ms(now_ms) == clocks.wall_ms) == (seconds_since > 3)
 
 
-def test_a_time_before_a_setback_may_be_of_either_clock() -> None:
+def test_wall_time_made_ambiguous_by_clock_rewind_resolves_to_range() -> None:
     clocks = Clocks(30_000)
     then_ms = clocks.run(40)
     clocks.run(5)
@@ -83,7 +83,7 @@ def test_a_time_before_a_setback_may_be_of_either_clock() -> None:
     assert clocks.time(clocks.wall_ms) == (now_ms, now_ms)
 
 
-def test_a_clock_that_was_briefly_a_year_ahead_leaves_later_times_exact() -> None:
+def test_wall_times_resolve_exactly_after_clock_was_briefly_one_year_ahead() -> None:
     clocks = Clocks()
     before_ms = clocks.run(5)
     clocks.run(5)
@@ -95,7 +95,7 @@ def test_a_clock_that_was_briefly_a_year_ahead_leaves_later_times_exact() -> Non
     assert clocks.time(START + 5000)[0] == clocks.age(30_000)[0] == before_ms
 
 
-def test_an_idle_log_gets_the_two_stamps_that_confirm_a_setback() -> None:
+def test_idle_timeline_requests_two_timestamped_entries_to_confirm_clock_rewind() -> None:
     clocks = Clocks(30_000)
     stamped = []
     clocks.run(1)
@@ -109,7 +109,7 @@ def test_an_idle_log_gets_the_two_stamps_that_confirm_a_setback() -> None:
     assert clocks.timeline.rewinds == (ClockRewind(START + 35_000, 30_000, START + 31_000),)
 
 
-def test_any_number_of_setbacks_fits_into_a_snapshot() -> None:
+def test_recorded_clock_rewinds_are_capped_and_survive_snapshot_restore() -> None:
     random = Random(1)
     clocks = Clocks()
     node = Driven()
@@ -126,7 +126,9 @@ def test_any_number_of_setbacks_fits_into_a_snapshot() -> None:
     assert (clocks.timeline.compacted_revision, clocks.timeline.purged_revision) == (1, 2)
 
 
-def test_a_restored_history_begins_with_its_first_stamp(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_history_of_restored_cluster_starts_at_first_timestamped_entry(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     old = Driven()
     new = Driven()
     monkeypatch.setattr(old.machine, "wall_clock", lambda: START + YEAR)
@@ -135,7 +137,8 @@ def test_a_restored_history_begins_with_its_first_stamp(monkeypatch: pytest.Monk
     for chunk in convert_for_new_cluster(chunks_of(old.machine), 1000):
         restore.feed(chunk)
     restore.finish()
-    new.machine.wall_clock, timeline = lambda: START, new.machine.timeline
+    new.machine.wall_clock = lambda: START
+    timeline = new.machine.timeline
     assert (
         timeline.start_after_revision,
         timeline.covers_time(START),

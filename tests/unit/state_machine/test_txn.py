@@ -1,4 +1,4 @@
-"""Transactions: all of their operations at one revision, or no trace."""
+"""Tests for transactions (atomicity, compares and conditions), and for claiming queue keys."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.support.state_machine.encoded import (
 )
 
 
-def test_a_transaction_that_fails_leaves_nothing() -> None:
+def test_rejected_txn_leaves_store_and_leases_unchanged() -> None:
     driven = Driven()
     driven.do(encode_put(b"text", b"x"))
     before = chunks_of(driven.machine)[-1], dict(driven.machine.leases.iter_snapshot())
@@ -44,12 +44,12 @@ def test_a_transaction_that_fails_leaves_nothing() -> None:
     assert driven.machine.store.revision == 1
 
 
-def test_an_operation_sees_what_those_before_it_did() -> None:
-    """Ranges of keys too, and the compares of transactions within."""
+def test_txn_operation_sees_effects_of_earlier_operations() -> None:
+    """This includes range deletes, and the compares of nested transactions."""
     driven = Driven()
     driven.do(encode_put(b"a", b"old"))
 
-    def there(start: bytes, end: bytes) -> bytes:
+    def encode_exists_txn(start: bytes, end: bytes) -> bytes:
         return encode_txn([Compare(start, CompareTarget.EXISTS, CompareOperator.EQUAL, 1, end)], [], [])
 
     result = driven.do(
@@ -58,10 +58,10 @@ def test_an_operation_sees_what_those_before_it_did() -> None:
             [
                 encode_delete(b"a"),
                 encode_put(b"b", b"new"),
-                there(b"a", b"b"),
-                there(b"b", b"c"),
+                encode_exists_txn(b"a", b"b"),
+                encode_exists_txn(b"b", b"c"),
                 encode_delete_range(b"", None),
-                there(b"", b""),
+                encode_exists_txn(b"", b""),
             ],
             [],
         )
@@ -72,32 +72,38 @@ def test_an_operation_sees_what_those_before_it_did() -> None:
     assert len(driven.machine.store) == 0
 
 
-def test_all_compares_must_hold() -> None:
+def test_txn_succeeds_only_if_all_compares_hold() -> None:
     driven = Driven()
     for exists in ((1, 0), (0, 1), (0, 0)):
-        compares = [Compare(b"none", CompareTarget.EXISTS, CompareOperator.EQUAL, each) for each in exists]
+        compares = [
+            Compare(b"none", CompareTarget.EXISTS, CompareOperator.EQUAL, operand) for operand in exists
+        ]
         assert driven.do(encode_txn(compares, [], [])).succeeded == (exists == (0, 0))
     assert driven.do(encode_txn([], [], [])).succeeded
 
 
-def test_a_condition_that_fails_in_a_transaction_tells_of_no_revision_to_come() -> None:
+def test_failed_condition_in_txn_reports_unchanged_store_revision() -> None:
     driven = Driven()
     driven.do(encode_put(b"k", b"v"))
-    refused = encode_put(b"k", b"w", None, Condition(ConditionKind.ABSENT))
-    assert driven.do(encode_txn([], [encode_put(b"other", b"v"), refused], [])) == ConditionNotMet(1, 1)
+    conditional_put = encode_put(b"k", b"w", None, Condition(ConditionKind.ABSENT))
+    assert driven.do(encode_txn([], [encode_put(b"other", b"v"), conditional_put], [])) == ConditionNotMet(
+        1, 1
+    )
     assert driven.machine.store.revision == 1
 
 
 @pytest.mark.parametrize("there", [True, False])
-def test_a_condition_tells_what_the_store_has_not_what_the_transaction_would_have_made(there: bool) -> None:
+def test_failed_condition_reports_key_revision_from_before_txn(there: bool) -> None:
     driven = Driven()
     driven.do(encode_put(b"k" if there else b"other", b"v"))
-    refused = encode_put(b"k", b"w", None, Condition(ConditionKind.REVISION_IN, (1,)))
-    assert driven.do(encode_txn([], [encode_put(b"k", b"v"), refused], [])) == ConditionNotMet(int(there), 1)
+    conditional_put = encode_put(b"k", b"w", None, Condition(ConditionKind.REVISION_IN, (1,)))
+    assert driven.do(encode_txn([], [encode_put(b"k", b"v"), conditional_put], [])) == ConditionNotMet(
+        int(there), 1
+    )
 
 
 @pytest.mark.parametrize("delete", [encode_delete(b"k"), encode_delete_range(b"k", b"l")])
-def test_what_a_transaction_makes_and_deletes_was_never_there(delete: bytes) -> None:
+def test_key_created_and_deleted_in_same_txn_records_no_change(delete: bytes) -> None:
     driven = Driven()
     driven.do(encode_put(b"other", b"v"))
     before = chunks_of(driven.machine)[-1]
@@ -105,23 +111,23 @@ def test_what_a_transaction_makes_and_deletes_was_never_there(delete: bytes) -> 
     assert (result.results[1].deleted, result.revision) == (1, 1)
     assert driven.machine.store.revision == 1, "a revision without a change"
     assert chunks_of(driven.machine)[-1] == before
-    # Beside it, what is deleted and was there before, and what is put again after it was deleted.
-    again = [encode_put(b"k", b"v"), delete, encode_delete(b"other"), encode_put(b"k", b"w")]
-    assert driven.do(encode_txn([], again, [])).revision == 2
+    # Deleting an existing key, and putting a key again after its deletion, are recorded.
+    operations = [encode_put(b"k", b"v"), delete, encode_delete(b"other"), encode_put(b"k", b"w")]
+    assert driven.do(encode_txn([], operations, [])).revision == 2
     assert driven.machine.store.history is not None
     changes = [(key, new is None) for _, key, _, new in driven.machine.store.history.changes_since(1)]
     assert changes == [(b"other", True), (b"k", False)]
 
 
-def test_a_time_to_live_of_what_a_transaction_puts_again_or_deletes_leaves_no_lease() -> None:
+def test_ttl_put_overwritten_or_deleted_in_same_txn_leaks_no_lease() -> None:
     driven = Driven()
-    mortal = encode_put(b"k", b"v", ttl_ms=500)
-    result = driven.do(encode_txn([], [mortal, mortal], []))
+    ttl_put = encode_put(b"k", b"v", ttl_ms=500)
+    result = driven.do(encode_txn([], [ttl_put, ttl_put], []))
     leases = driven.machine.leases
     assert list(dict(leases.iter_snapshot())) == [result.results[1].lease]
     driven.do(encode_txn([], [encode_put(b"new", b"v", ttl_ms=500), encode_delete(b"new")], []))
     assert list(dict(leases.iter_snapshot())) == [result.results[1].lease]
-    driven.do(encode_txn([], [mortal, encode_put(b"k", b"for ever")], []))
+    driven.do(encode_txn([], [ttl_put, encode_put(b"k", b"for ever")], []))
     assert not dict(leases.iter_snapshot())
 
 
@@ -140,7 +146,7 @@ def test_a_time_to_live_of_what_a_transaction_puts_again_or_deletes_leaves_no_le
         (Compare(b"", CompareTarget.VALUE, CompareOperator.EQUAL, b"5", b""), False),
     ],
 )
-def test_compares(compare: Compare, holds: bool) -> None:
+def test_compare_outcome_selects_success_or_failure_branch(compare: Compare, holds: bool) -> None:
     driven = Driven()
     driven.do(encode_put(b"n", b"5"))
     driven.do(encode_put(b"z", b"6"))
@@ -153,7 +159,7 @@ def test_compares(compare: Compare, holds: bool) -> None:
         assert result.results == (IncrementResult(-2, 3, 2),)
 
 
-def test_each_key_is_claimed_once_until_its_claim_ends() -> None:
+def test_claimed_key_cannot_be_claimed_again_until_lease_is_revoked() -> None:
     driven = Driven()
     for command in (
         encode_grant(1000, 7),
@@ -176,7 +182,7 @@ def test_each_key_is_claimed_once_until_its_claim_ends() -> None:
     assert claim(8) == (b"a", 3)
 
 
-def test_a_claim_writes_nothing_outside_of_its_range() -> None:
+def test_claim_writes_nothing_outside_its_range() -> None:
     """Permissions are checked for the range."""
     driven = Driven()
     driven.do(encode_grant(1000, 7))
@@ -187,13 +193,13 @@ def test_a_claim_writes_nothing_outside_of_its_range() -> None:
 
 def with_waiters(*leases: int) -> Driven:
     driven = Driven()
-    for place, lease in enumerate(leases):
+    for position, lease in enumerate(leases):
         driven.do(encode_grant(1000, lease))
-        assert driven.do(encode_claim(b"q/", b"q0", lease, b"%d" % place)).claimed is None
+        assert driven.do(encode_claim(b"q/", b"q0", lease, b"%d" % position)).claimed is None
     return driven
 
 
-def test_a_new_key_is_handed_to_the_first_waiter() -> None:
+def test_new_queue_key_is_delivered_to_first_waiter_with_receipt() -> None:
     driven = with_waiters(8, 7)
     for key, lease in ((b"q/a", 8), (b"q/z", 7), (b"q/b", None)):
         _, claim = driven.do(
@@ -213,13 +219,13 @@ def test_a_new_key_is_handed_to_the_first_waiter() -> None:
 
 
 @pytest.mark.parametrize(("value_bytes", "receipt_bytes"), [(2045, 2050), (2046, 0)])
-def test_a_receipt_copies_only_a_small_value(value_bytes: int, receipt_bytes: int) -> None:
+def test_receipt_copies_value_only_up_to_size_limit(value_bytes: int, receipt_bytes: int) -> None:
     driven = with_waiters(7)
     driven.do(encode_txn([], [encode_put(b"q/a", bytes(value_bytes)), encode_claim(b"q/", b"q0")], []))
     assert len(driven.machine.store.get(b"q/handed/7").value) == receipt_bytes
 
 
-def test_a_key_that_was_claimed_before_only_goes_to_a_waiter_that_asks() -> None:
+def test_previously_claimed_key_goes_to_waiter_only_on_explicit_claim() -> None:
     driven = with_waiters(7, 8)
     driven.do(encode_txn([], [encode_put(b"q/a", b"job"), encode_claim(b"q/", b"q0")], []))
     driven.do(encode_revoke(7))
@@ -229,5 +235,5 @@ def test_a_key_that_was_claimed_before_only_goes_to_a_waiter_that_asks() -> None
 
 
 @pytest.mark.parametrize("end", [None, b"r"])
-def test_a_waiter_gets_no_key_of_another_prefix(end: bytes | None) -> None:
+def test_claim_for_waiters_is_rejected_if_range_is_not_a_prefix(end: bytes | None) -> None:
     assert "must begin with its start" in str(Driven().do(encode_claim(b"q/", end)))

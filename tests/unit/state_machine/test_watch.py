@@ -1,5 +1,7 @@
-"""The hub against a list of all there ever was: each watcher gets its changes once, in order, in whole
-revisions, whatever comes between, or is told that it is too late; and nobody who has something to get sleeps.
+"""Tests for ``WatchHub``, including a model test against a list of all events.
+
+Each watcher must receive its changes once, in order and in whole revisions, or get ``CompactedError``. A
+watcher with pending changes must be woken.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ Event = tuple[int, bytes, bool]  # revision, key, whether it was put
 
 
 def make(store: Store, changes: dict[bytes, bytes | None]) -> None:
-    """At one revision."""
+    """Commit the changes at one revision."""
     revision = store.revision + 1
     store.commit(
         {
@@ -36,7 +38,7 @@ def make(store: Store, changes: dict[bytes, bytes | None]) -> None:
 
 @dataclass(eq=False)
 class Seer:
-    """A watcher, what it has got, and what it is to get."""
+    """A watcher, with its key filter and the events that it has received."""
 
     first: int  # revision
     wants: Callable[[bytes], bool]
@@ -57,19 +59,19 @@ class HubAgainstList(RuleBasedStateMachine):
         self.events: list[Event] = []
         self.seers: list[Seer] = []
 
-    # -- what happens to the store -------------------------------------------------------------------------
+    # -- store operations ----------------------------------------------------------------------------------
 
     @rule(changes=CHANGES, times=st.integers(1, 6), looks=st.booleans())
     def write(self, changes: dict[bytes, bytes | None], times: int, looks: bool) -> None:
         for _ in range(times):
-            there = {key for key in KEYS if self.store.get_row(key) is not None}
+            existing_keys = {key for key in KEYS if self.store.get_row(key) is not None}
             self.made.append(changes)
             make(self.store, changes)
             revision = self.store.revision
             self.events += [
                 (revision, key, value is not None)
                 for key, value in changes.items()
-                if value is not None or key in there
+                if value is not None or key in existing_keys
             ]
         if looks:
             self.hub.poll_changes()
@@ -81,24 +83,25 @@ class HubAgainstList(RuleBasedStateMachine):
 
     @rule(more=st.lists(CHANGES, max_size=12), back=st.integers(0, 16))
     def install_a_snapshot(self, more: list[dict[bytes, bytes | None]], back: int) -> None:
-        """The store of another node that is further, and may have forgotten more."""
+        """Install the store of a node that is ahead, and may have compacted more history."""
         other = Store()
         other.history = ChangeHistory(0)
         for changes in self.made:
             make(other, changes)
-        mine, self.store = self.store, other
+        local_store = self.store
+        self.store = other
         for changes in more:
             self.write(changes, 1, looks=False)
-        self.store = mine
+        self.store = local_store
         other.history.compact(other.revision - back)
-        mine.replace_contents(other)
+        local_store.replace_contents(other)
         self.hub.poll_changes()
 
-    # -- who watches ---------------------------------------------------------------------------------------
+    # -- watcher operations --------------------------------------------------------------------------------
 
     @rule(start=st.sampled_from(KEYS), kind=st.sampled_from("kpr"), after=st.integers(-8, 3) | st.none())
     def begin(self, start: bytes, kind: str, after: int | None) -> None:
-        """After a revision in the past, or one to come, or now."""
+        """Start watching after a past, future or current revision."""
         position = None if after is None else max(0, self.store.revision + after)
         end = prefix_end(start)
         wants: Callable[[bytes], bool]
@@ -162,18 +165,18 @@ class HubAgainstList(RuleBasedStateMachine):
         self._check(seer)
 
     def _check(self, seer: Seer) -> None:
-        """It has all that it wants up to its position, and nothing else."""
+        """Assert that the watcher has received exactly the matching events up to its position."""
         last = seer.watcher.position
         assert seer.events == [
             event for event in self.events if seer.first <= event[0] <= last and seer.wants(event[1])
         ]
 
     def teardown(self) -> None:
-        """When nothing happens any more, those who are woken get the rest, and the others have it."""
+        """Drain the woken watchers, and check that no watcher has missed an event."""
         self.hub.poll_changes()
         while self.soon or any(seer.is_awake for seer in self.seers):
             self.others_had_their_turns()
-            for seer in [each for each in self.seers if each.is_awake]:
+            for seer in [candidate for candidate in self.seers if candidate.is_awake]:
                 self._pull(seer)
         for seer in self.seers:
             self._check(seer)
@@ -188,7 +191,7 @@ class HubAgainstList(RuleBasedStateMachine):
 
 @pytest.fixture(autouse=True)
 def _small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So that a few changes are cut into several."""
+    """Lower the batch limits, so that a few changes span several batches."""
     monkeypatch.setattr(watch, "_MAX_CHANGES_PER_POLL", 5)
     monkeypatch.setattr(watch, "_CHANGES_SCANNED_PER_PULL", 2)
     monkeypatch.setattr(watch, "_MAX_PULL_BYTES", 60)
@@ -202,7 +205,7 @@ TestHub = HubAgainstList.TestCase
 
 
 class Counted(WatchHub):
-    """Counts what a look touches."""
+    """A hub that counts the watchers that polling visits."""
 
     touched = 0
 
@@ -211,8 +214,7 @@ class Counted(WatchHub):
         super()._wake_group(group, first, last)
 
 
-def test_a_write_costs_nothing_for_others() -> None:
-    """However many watch other keys."""
+def test_poll_visits_only_watchers_of_changed_keys() -> None:
     store = Store()
     store.history = ChangeHistory(0)
     hub = Counted(store, lambda work: None)
@@ -227,7 +229,7 @@ def test_a_write_costs_nothing_for_others() -> None:
     assert hub.touched == 2
 
 
-def test_a_watcher_costs_the_same_however_many_of_its_keys_change() -> None:
+def test_poll_visits_each_watcher_once_when_several_of_its_keys_change() -> None:
     store = Store()
     store.history = ChangeHistory(0)
     hub = Counted(store, lambda work: None)
@@ -239,7 +241,7 @@ def test_a_watcher_costs_the_same_however_many_of_its_keys_change() -> None:
     assert hub.touched == 10
 
 
-def test_closing_wakes_all_and_whoever_comes_later() -> None:
+def test_closed_hub_wakes_existing_and_later_watchers() -> None:
     store = Store()
     soon = list[Callable[[], None]]()
     woken = list[int]()
@@ -253,7 +255,7 @@ def test_closing_wakes_all_and_whoever_comes_later() -> None:
     assert woken == [0, 1, 2, 3]
 
 
-def test_who_skips_is_in_step() -> None:
+def test_skip_to_latest_drops_past_changes_and_delivers_later_changes() -> None:
     store = Store()
     store.history = ChangeHistory(0)
     hub = WatchHub(store, lambda work: None)
@@ -265,7 +267,7 @@ def test_who_skips_is_in_step() -> None:
     assert [change[0] for change in watcher.pull().changes] == [2]
 
 
-def test_few_are_woken_at_a_time() -> None:
+def test_heartbeat_wakes_watchers_in_bounded_batches() -> None:
     store = Store()
     soon = list[Callable[[], None]]()
     woken = list[int]()
@@ -280,7 +282,7 @@ def test_few_are_woken_at_a_time() -> None:
     assert counts == [2, 4, 5]
 
 
-def test_a_large_revision_is_gathered_in_steps_and_returned_whole() -> None:
+def test_large_revision_is_scanned_in_steps_and_returned_in_single_pull() -> None:
     store = Store()
     hub = WatchHub(store, lambda work: None)
     first, other, interrupted = (
@@ -290,10 +292,10 @@ def test_a_large_revision_is_gathered_in_steps_and_returned_whole() -> None:
     make(store, dict.fromkeys(keys, b"v"))
 
     def pulls(watcher: Watcher) -> list[list[bytes]]:
-        found = []
+        batches = []
         while watcher.position < store.revision:
-            found.append([change[1] for change in watcher.pull().changes])
-        return found
+            batches.append([change[1] for change in watcher.pull().changes])
+        return batches
 
     *steps, last = pulls(first)
     assert (len(steps) >= len(keys) // watch._CHANGES_SCANNED_PER_PULL, any(steps), last) == (

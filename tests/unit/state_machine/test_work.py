@@ -1,4 +1,7 @@
-"""What a command may cost is bounded, whatever the store holds. Counted in steps, so no clock is needed."""
+"""Tests for the work budget, which bounds a command's cost regardless of the store's contents.
+
+Costs are counted in steps, so no clock is needed.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,7 @@ ALL = Compare(b"k", CompareTarget.VERSION, CompareOperator.GREATER, 0, b"l")
 
 
 class Costed(Driven):
-    """It has the smallest budget. ``work`` is what the last entry took."""
+    """A state machine with the smallest work budget. ``work`` is the cost of the last entry."""
 
     work = 0
 
@@ -67,7 +70,7 @@ class Costed(Driven):
         return applied.results[0]
 
     def is_too_costly(self, command: bytes, limit: int = SHORT_COMMAND_COST) -> bool:
-        """Then nothing has changed, and no more than the budget was spent."""
+        """Return whether the command is rejected. If so, assert that it changed nothing, within budget."""
         before = self.machine.store.revision, self.machine.checksum, len(self.machine.store)
         result = self.do(command)
         if not isinstance(result, RejectedResult):
@@ -115,12 +118,12 @@ def large() -> Costed:
         pytest.param(encode_batch_of([encode_increment(b"n", 1)] * 20_000), id="a batch of too much"),
     ],
 )
-def test_what_costs_too_much_changes_nothing(large: Costed, command: bytes) -> None:
+def test_command_over_work_budget_is_rejected_and_changes_nothing(large: Costed, command: bytes) -> None:
     assert large.is_too_costly(command)
     assert large.is_too_costly(encode_once("payment" + str(hash(command)), b"", command))
 
 
-def test_a_compare_stops_at_the_first_row_that_decides_it(large: Costed) -> None:
+def test_range_compare_stops_at_first_deciding_row(large: Costed) -> None:
     for compare in (
         Compare(b"k", CompareTarget.VERSION, CompareOperator.GREATER, 1, b"l"),
         Compare(b"k", CompareTarget.VALUE, CompareOperator.EQUAL, b"y", b"l"),
@@ -137,17 +140,21 @@ def test_a_compare_stops_at_the_first_row_that_decides_it(large: Costed) -> None
     assert isinstance(large.do(undecided), TxnResult), "those behind one that fails aren't looked at"
 
 
-def test_in_a_batch_only_what_costs_too_much_is_rejected(large: Costed) -> None:
+def test_batch_rejects_only_command_that_exceeds_work_budget(large: Costed) -> None:
     commands = [encode_get(b"k000000"), encode_txn([ALL], [], []), *[encode_get(b"k000001")] * 1_000]
     result = large.do(encode_batch_of(commands))
     assert isinstance(result, BatchResult)
     assert result.results is not None
-    rejected = [at for at, each in enumerate(result.results) if isinstance(each, RejectedResult)]
+    rejected = [
+        index
+        for index, command_result in enumerate(result.results)
+        if isinstance(command_result, RejectedResult)
+    ]
     assert rejected == [1]
     assert large.work <= SHORT_COMMAND_COST
 
 
-def test_a_large_range_is_deleted_in_pages() -> None:
+def test_large_range_is_deleted_in_pages_within_work_budget() -> None:
     driven = Costed()
     fill(driven, KEYS)
     pages = []
@@ -162,7 +169,7 @@ def test_a_large_range_is_deleted_in_pages() -> None:
     assert driven.do(encode_delete_range(b"k", b"l", 5)) == DeleteResult(0, driven.machine.store.revision)
 
 
-def test_long_keys_shorten_a_page() -> None:
+def test_delete_page_covers_fewer_keys_when_keys_are_long() -> None:
     driven = Costed()
     for start in (0, 1_000):
         driven.do(encode_puts([(b"%4000d" % number, b"") for number in range(start, start + 1_000)]))
@@ -181,7 +188,9 @@ def test_long_keys_shorten_a_page() -> None:
     ],
     ids=["put", "delete", "delete a range", "read a range"],
 )
-def test_etcds_operations_cost_as_much(own: bytes, of_etcd: etcd.EtcdOperation) -> None:
+def test_etcd_operations_cost_within_ten_percent_of_native_equivalents(
+    own: bytes, of_etcd: etcd.EtcdOperation
+) -> None:
     steps = []
     for txn in (encode_txn([], [own], []), encode(EtcdEnvelope(etcd.EtcdTxn([], [of_etcd], [])))):
         driven = Costed()
@@ -191,7 +200,7 @@ def test_etcds_operations_cost_as_much(own: bytes, of_etcd: etcd.EtcdOperation) 
     assert steps[0] <= steps[1] <= 1.1 * steps[0]
 
 
-def test_a_lease_has_no_more_keys_than_can_go_at_once() -> None:
+def test_keys_per_lease_are_capped_so_expiry_fits_work_budget() -> None:
     driven = Costed()
     granted = driven.do(encode_grant(1_000, 7))
     assert isinstance(granted, LeaseResult)
@@ -208,17 +217,19 @@ def test_a_lease_has_no_more_keys_than_can_go_at_once() -> None:
 
 
 @pytest.mark.parametrize("time_ms", [0, 1_000], ids=["revocation", "expiry"])
-def test_the_end_of_a_lease_takes_one_revision_whatever_the_budget(time_ms: int) -> None:
+def test_lease_keys_are_deleted_in_single_revision_even_over_work_budget(time_ms: int) -> None:
     driven = Driven()
     driven.do(encode_grant(1_000, 7))
     driven.do(encode_txn([], [encode_put(b"%d" % number, b"", lease=7) for number in range(5_000)], []))
-    driven.time_ms, driven.machine.work_limit, store = time_ms, SHORT_COMMAND_COST, driven.machine.store
+    driven.time_ms = time_ms
+    driven.machine.work_limit = SHORT_COMMAND_COST
+    store = driven.machine.store
     assert (store.revision, len(store)) == (1, 5_000)
     driven.do(encode_revoke(7))
     assert (store.revision, len(store), driven.machine.leases.get(7)) == (2, 0, None)
 
 
-def test_many_leases_that_end_at_once_take_several_entries() -> None:
+def test_mass_lease_expiry_is_spread_over_entries_within_work_budget() -> None:
     driven = Costed()
     leases = 10_000
     for start in range(0, leases, 200):
@@ -232,7 +243,7 @@ def test_many_leases_that_end_at_once_take_several_entries() -> None:
         assert driven.work <= SHORT_COMMAND_COST
         left.append(len(driven.machine.leases))
         assert left[-1] == len(driven.machine.store) < left[-2]
-        if len(left) == 2:  # what has not ended yet can be renewed
+        if len(left) == 2:  # a lease that hasn't been removed yet can be renewed
             assert isinstance(driven.do(encode_keep_alive(leases)), LeaseResult)
             driven.machine = restored(driven.machine)
             driven.time_ms += 999
@@ -250,9 +261,11 @@ def apply_all(machine: KvMachine, commands: list[bytes], seq: int) -> list[objec
     return list(applied.results)
 
 
-def test_costly_commands_of_one_batch_wait_for_each_other(large: Costed) -> None:
-    costly = encode_txn([Compare(b"k", CompareTarget.VERSION, CompareOperator.GREATER, 0, b"k02")], [], [])
-    commands = [encode_put(b"same", b""), *[costly] * 5, encode_put(b"same", b"")]
+def test_expensive_commands_in_same_batch_are_postponed_but_puts_are_not(large: Costed) -> None:
+    expensive_txn = encode_txn(
+        [Compare(b"k", CompareTarget.VERSION, CompareOperator.GREATER, 0, b"k02")], [], []
+    )
+    commands = [encode_put(b"same", b""), *[expensive_txn] * 5, encode_put(b"same", b"")]
     rounds = 0
     while commands:
         results = apply_all(large.machine, commands, rounds := rounds + 1)
@@ -263,19 +276,22 @@ def test_costly_commands_of_one_batch_wait_for_each_other(large: Costed) -> None
     assert rounds == 5
 
 
-def test_the_limit_comes_with_the_batch(large: Costed) -> None:
-    """So a node of a release with other limits comes to the same verdict."""
+def test_batch_is_applied_with_work_limit_it_was_encoded_with(large: Costed) -> None:
+    """Nodes of a release with different limits must reach the same result."""
     ten = encode_txn([Compare(b"k", CompareTarget.VERSION, CompareOperator.GREATER, 0, b"k00001")], [], [])
     data = [large.machine.encode_batch(BatchId("n3", 1, 1, 1), [ten])]
     large.machine.work_limit = 20
     data.append(large.machine.encode_batch(BatchId("n3", 1, 2, 2), [ten]))
     large.machine.work_limit = SHORT_COMMAND_COST
-    results = [applied.results for each in data if (applied := large.machine.apply(0, each))]
-    assert [type(each[0]) for each in results if each] == [TxnResult, RejectedResult]
+    results = [applied.results for batch in data if (applied := large.machine.apply(0, batch))]
+    assert [type(batch_results[0]) for batch_results in results if batch_results] == [
+        TxnResult,
+        RejectedResult,
+    ]
 
 
-def test_the_costs_of_writes_stay_what_they_are() -> None:
-    """Another release applies the same entries: other costs need a new feature level."""
+def test_write_costs_match_pinned_values() -> None:
+    """Other releases apply the same entries, so changing a cost needs a new feature level."""
     driven = Costed()
     driven.do(encode_grant(1_000, 7))
     puts = [encode_put(b"%d" % number, bytes(2_048), lease=7) for number in range(500)]
@@ -284,14 +300,14 @@ def test_the_costs_of_writes_stay_what_they_are() -> None:
     assert driven.is_too_costly(encode_txn([], puts, []))
 
 
-def test_the_costs_of_deletions_stay_what_they_are() -> None:
+def test_smallest_budget_allows_deleting_1300_keys_but_not_2000() -> None:
     driven = Costed()
     fill(driven, 2_000)
     assert driven.is_too_costly(encode_delete_range(b"k", b"l"))
     assert driven.do(encode_delete_range(b"k", b"k001300")).deleted == 1_300
 
 
-def test_keys_with_leases_shorten_a_page() -> None:
+def test_delete_page_covers_fewer_keys_when_keys_have_leases() -> None:
     driven = Costed()
     for number in range(1_100):
         driven.do(encode_put(b"k%06d" % number, b"", ttl_ms=1_000))
@@ -301,8 +317,8 @@ def test_keys_with_leases_shorten_a_page() -> None:
     assert len(driven.machine.leases) == 1_100 - 1_059
 
 
-def test_the_text_of_a_stored_result_stays_what_it_is() -> None:
-    """Its size counts towards the limit of idempotency keys, also on nodes of the release before."""
+def test_budget_exceeded_message_matches_pinned_text() -> None:
+    """A stored result's size counts towards the idempotency key limit, also in the previous release."""
     driven = Costed()
     assert driven.do(encode_txn([], [encode_get(b"a")] * 1_001, [])).detail == (
         "the operation needs more work than the limit of 8000 steps, which is enough to delete 1300 short "
@@ -311,8 +327,8 @@ def test_the_text_of_a_stored_result_stays_what_it_is() -> None:
     )
 
 
-def test_a_compaction_gives_memory_back_in_small_steps() -> None:
-    """... and until it has, the past that is left reads as it was."""
+def test_compaction_frees_history_in_bounded_steps() -> None:
+    """Historical reads return the same result before and after the memory is freed."""
     driven = Costed()
     fill(driven, KEYS)
     for _ in range(3):

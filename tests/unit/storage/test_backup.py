@@ -1,4 +1,4 @@
-"""Backup files, whole and broken."""
+"""Tests for checking and reading intact and corrupt backup files."""
 
 from __future__ import annotations
 
@@ -50,38 +50,38 @@ def files_with(content: bytes, seed: int = 1) -> SimFileSystem:
 
 
 def checked(files: SimFileSystem) -> tuple[BackupSummary, SnapshotChecker]:
-    survey = SnapshotChecker()
-    summary = check_backup(FILE, files.open(FILE), survey.feed)
-    survey.finish()
-    return summary, survey
+    checker = SnapshotChecker()
+    summary = check_backup(FILE, files.open(FILE), checker.feed)
+    checker.finish()
+    return summary, checker
 
 
-def test_a_backup_says_what_it_is() -> None:
+def test_check_backup_reports_source_metadata_size_and_digest() -> None:
     content = backup_of(machine().export())
-    summary, survey = checked(files_with(content))
+    summary, checker = checked(files_with(content))
     assert (summary.source, summary.meta, summary.size_bytes) == (OLD, META, len(content))
-    assert (survey.key_count, survey.revision) == (2_500, 2_500)
+    assert (checker.key_count, checker.revision) == (2_500, 2_500)
     other, _ = checked(files_with(backup_of(machine(2_499).export())))
     assert other.digest != summary.digest
 
 
 @pytest.mark.parametrize("first", spread(range(STRIDE), STRIDE))
-def test_a_backup_cut_anywhere_is_refused_with_the_place(first: int) -> None:
+def test_truncated_backup_is_rejected_with_byte_offset(first: int) -> None:
     content = backup_of(machine(30).export())
     for cut in range(first, len(content), STRIDE):
         with pytest.raises(
             CorruptBackupError, match=rf"^{FILE}: damaged at byte \d+: the file ends "
-        ) as refused:
+        ) as raised:
             checked(files_with(content[:cut]))
-        assert refused.value.exit_code == 65
-        assert refused.value.offset <= cut
+        assert raised.value.exit_code == 65
+        assert raised.value.offset <= cut
 
 
 @pytest.mark.parametrize("first", spread(range(STRIDE), STRIDE))
-def test_a_backup_with_any_byte_changed_is_refused(first: int) -> None:
+def test_backup_with_flipped_bit_is_rejected_as_corrupt(first: int) -> None:
     content = backup_of(machine(30).export())
-    for at in range(first, len(content), STRIDE):
-        changed = content[:at] + bytes([content[at] ^ 4]) + content[at + 1 :]
+    for offset in range(first, len(content), STRIDE):
+        changed = content[:offset] + bytes([content[offset] ^ 4]) + content[offset + 1 :]
         with pytest.raises(CorruptBackupError, match="damaged at byte"):
             checked(files_with(changed))
 
@@ -95,17 +95,17 @@ def test_a_backup_with_any_byte_changed_is_refused(first: int) -> None:
     ],
     ids=["gzip", "etcd", "text"],
 )
-def test_another_kind_of_file_is_not_called_damaged(content: bytes, hint: str) -> None:
+def test_non_backup_file_is_rejected_with_format_specific_hint(content: bytes, hint: str) -> None:
     with pytest.raises(FatalNodeError, match=f"{hint}$"):
         checked(files_with(content))
 
 
-def test_chunks_that_are_no_machines_are_refused_where_they_begin() -> None:
+def test_backup_with_undecodable_or_missing_chunks_is_rejected() -> None:
     head, first, *_ = chunks = [chunk for chunk in machine().export() if chunk]
     content = backup_of([*chunks, b"more"])
-    with pytest.raises(CorruptBackupError, match="can't be decoded") as refused:
+    with pytest.raises(CorruptBackupError, match="can't be decoded") as raised:
         checked(files_with(content))
-    assert refused.value.offset == content.index(b"more") - 12
+    assert raised.value.offset == content.index(b"more") - 12
     with pytest.raises(CorruptBackupError, match=r"byte 524: a chunk can't be decoded"):
         checked(files_with(backup_of([b"", *[b"\xc1"]])))
     with pytest.raises(ValueError, match="of 2500 changes were found"):
@@ -114,7 +114,7 @@ def test_chunks_that_are_no_machines_are_refused_where_they_begin() -> None:
         checked(files_with(backup_of(chunks, SnapshotMeta(Index(0), Term(0), 0))))
 
 
-def test_a_backup_that_changed_since_it_was_checked_is_refused() -> None:
+def test_backup_modified_after_check_is_rejected_on_read() -> None:
     files = files_with(backup_of(machine().export()))
     summary, _ = checked(files)
     assert b"".join(read_backup_chunks(FILE, files.open(FILE), summary.digest)) == b"".join(

@@ -1,4 +1,4 @@
-"""The directory of a node that belongs to no cluster yet, and how a new cluster's log begins there."""
+"""Tests for bootstrapping a data directory: its identity, restored data and initial log."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def start(files: SimFileSystem) -> tuple[NodeIdentity, OpenedStorage]:
     return identity, opened
 
 
-def test_an_id_is_drawn_for_each_directory_and_kept() -> None:
+def test_directory_id_is_unique_and_survives_power_loss() -> None:
     ids = set()
     for seed in range(20):
         files = new_files(seed)
@@ -74,20 +74,20 @@ def test_an_id_is_drawn_for_each_directory_and_kept() -> None:
     assert len(ids) == 20
 
 
-def test_the_log_begins_alike_for_all_initial_members() -> None:
+def test_initialize_log_persists_cluster_identity_and_initial_entries() -> None:
     files = new_files()
     initialize_log(files, DIRECTORY, load_or_create_identity(files, DIRECTORY, N1), BEGINNING)
     files.lose_power(TornWriteMode.LOST)
     identity, opened = start(files)
     assert (identity.cluster_id, identity.contacts) == (CLUSTER_ID, {N1: "a:1", N2: "b:2"})
     log = opened.recovery.log
-    assert [(each.index, each.term, each.kind) for each in log.entries] == [(1, 1, 1 + 1), (2, 1, 1)]
+    assert [(entry.index, entry.term, entry.kind) for entry in log.entries] == [(1, 1, 1 + 1), (2, 1, 1)]
     assert log.hard_state == HardState(Term(1), None)
     with pytest.raises(FatalNodeError, match="belongs to node 'n1', and this is node 'n2'"):
         load_or_create_identity(files, DIRECTORY, N2)
 
 
-def test_a_restored_log_begins_after_its_starting_data() -> None:
+def test_restored_log_starts_after_restored_snapshot() -> None:
     files = new_files()
     identity = restored(files)
     assert identity.starting_data is not None
@@ -98,23 +98,23 @@ def test_a_restored_log_begins_after_its_starting_data() -> None:
     assert opened.snapshot == META
     log = opened.recovery.log
     assert (log.boundary, log.hard_state) == (META, HardState(Term(10), None))
-    assert [(each.index, each.term) for each in log.entries] == [(4712, 10), (4713, 10)]
-    taking = KvMachine().create_restorer()
+    assert [(entry.index, entry.term) for entry in log.entries] == [(4712, 10), (4713, 10)]
+    restorer = KvMachine().create_restorer()
     with opened.snapshots.open(META) as reader:
         for chunk in reader:
-            taking.feed(chunk)
-    assert seen(taking.finish()) == seen(machine())
+            restorer.feed(chunk)
+    assert seen(restorer.finish()) == seen(machine())
     assert files.list_directory(DIRECTORY / RESTORED_DIRECTORY_NAME) == []
 
 
-def test_checksums_differ_with_the_data_and_nothing_else() -> None:
+def test_restored_data_checksum_depends_only_on_data() -> None:
     sums = [restored(new_files(seed), keys).starting_data for seed, keys in ((1, 300), (2, 300), (3, 299))]
-    assert [None if each is None else each.checksum for each in sums].count(sums[0].checksum) == 2  # type: ignore[union-attr]
+    assert [None if data is None else data.checksum for data in sums].count(sums[0].checksum) == 2  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize("tear", list(TornWriteMode))
 @pytest.mark.parametrize("is_restored", [False, True])
-def test_after_a_crash_at_any_call_it_belongs_to_no_cluster_or_has_all_of_it(
+def test_bootstrap_interrupted_by_power_loss_is_complete_or_can_be_retried(
     is_restored: bool, tear: TornWriteMode
 ) -> None:
     def prepared(seed: int) -> tuple[SimFileSystem, NodeIdentity]:
@@ -132,18 +132,18 @@ def test_after_a_crash_at_any_call_it_belongs_to_no_cluster_or_has_all_of_it(
             initialize_log(files, DIRECTORY, identity, BEGINNING)
         files.lose_power(tear)
         files.clear_faults()
-        again = load_or_create_identity(files, DIRECTORY, N1)
-        if again.cluster_id:
+        reloaded = load_or_create_identity(files, DIRECTORY, N1)
+        if reloaded.cluster_id:
             members += 1
         else:
-            assert again == identity, "it is the same directory, and may begin anew"
-            initialize_log(files, DIRECTORY, again, BEGINNING)
+            assert reloaded == identity, "it is the same directory, and may begin anew"
+            initialize_log(files, DIRECTORY, reloaded, BEGINNING)
         _, opened = start(files)
         assert len(opened.recovery.log.entries) == 2
     assert members > 0 or not is_restored
 
 
-def test_a_discarded_log_is_not_empty_even_if_its_last_segment_has_no_entry() -> None:
+def test_compacted_log_without_entries_does_not_count_as_empty() -> None:
     """Otherwise, a node with ``--add-self`` could leave its cluster, and forget its promises."""
     files = new_files(0)
     identity = initialize_log(files, DIRECTORY, load_or_create_identity(files, DIRECTORY, N1), BEGINNING)
@@ -155,7 +155,7 @@ def test_a_discarded_log_is_not_empty_even_if_its_last_segment_has_no_entry() ->
 
 
 @pytest.mark.parametrize("tear", list(TornWriteMode))
-def test_a_power_cut_while_an_empty_directory_changes_its_cluster(tear: TornWriteMode) -> None:
+def test_empty_directory_finishes_switching_cluster_after_power_loss(tear: TornWriteMode) -> None:
     def prepared(seed: int) -> SimFileSystem:
         files = new_files(seed)
         initialize_log(
@@ -187,7 +187,7 @@ def test_a_power_cut_while_an_empty_directory_changes_its_cluster(tear: TornWrit
 
 
 @pytest.mark.parametrize("tear", list(TornWriteMode))
-def test_no_node_starts_from_half_a_restore(tear: TornWriteMode) -> None:
+def test_partially_restored_directory_is_rejected_at_startup(tear: TornWriteMode) -> None:
     files = new_files()
     files.calls_until_power_cut = 1_000
     restored(files, 30)
@@ -202,31 +202,31 @@ def test_no_node_starts_from_half_a_restore(tear: TornWriteMode) -> None:
         if IDENTITY_NAME in names:
             assert load_or_create_identity(files, DIRECTORY, N1).starting_data is not None
         elif RESTORED_DIRECTORY_NAME in names:
-            with pytest.raises(FatalNodeError, match="raftkv restore did not finish") as refused:
+            with pytest.raises(FatalNodeError, match="raftkv restore did not finish") as raised:
                 load_or_create_identity(files, DIRECTORY, N1)
-            assert refused.value.exit_code == 65
+            assert raised.value.exit_code == 65
 
 
-def test_a_log_without_an_identity_is_not_taken_for_an_empty_directory() -> None:
+def test_directory_with_log_but_no_identity_file_is_rejected() -> None:
     files = new_files()
     open_wal(files)[0].close()
-    with pytest.raises(FatalNodeError, match=r"no IDENTITY file.*raftkv backup") as refused:
+    with pytest.raises(FatalNodeError, match=r"no IDENTITY file.*raftkv backup") as raised:
         load_or_create_identity(files, DIRECTORY, N1)
-    assert refused.value.exit_code == 78
+    assert raised.value.exit_code == 78
 
 
-def test_only_an_empty_directory_is_taken() -> None:
+def test_empty_directory_check_ignores_lock_and_lost_found_but_rejects_other_files() -> None:
     files = new_files()
     for name in ("LOCK", "lost+found"):
         files.put_durable_file(DIRECTORY / name, b"")
     check_directory_empty(files, DIRECTORY)
     files.put_durable_file(DIRECTORY / "notes.txt", b"")
-    with pytest.raises(FatalNodeError, match=r"isn't empty \(it has 'notes.txt'\)") as refused:
+    with pytest.raises(FatalNodeError, match=r"isn't empty \(it has 'notes.txt'\)") as raised:
         check_directory_empty(files, DIRECTORY)
-    assert refused.value.exit_code == 73
+    assert raised.value.exit_code == 73
 
 
-def test_a_leftover_that_cannot_be_removed_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bootstrap_error_names_leftover_file_that_cannot_be_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     files = new_files()
     identity = restored(files)
     first, second = (DIRECTORY / snapshot_file_name(replace(META, index=Index(index))) for index in (2, 1))

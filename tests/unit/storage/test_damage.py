@@ -1,9 +1,10 @@
-"""Torn or damaged: cuts and lost sectors of the last batch are recovered, a bad byte anywhere is refused.
+"""Tests that WAL recovery discards a torn last batch, but rejects corruption anywhere.
 
-Exhaustive over small logs: every byte, every cut, every set of lost sectors. The values include the ones that
-make the difference hard: long zeros, zeros with one other byte, and copies of the log itself.
+The tests are exhaustive over small logs: every byte, truncation point and set of lost sectors. The values
+include those that make the two cases hard to distinguish: long runs of zeros, zeros with one other byte, and
+copies of the log itself.
 
-These tests are about what the segments alone tell. ``test_manifest.py`` has what the manifest adds to that.
+These tests cover the segments alone. ``test_manifest.py`` covers the checks that need the manifest.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ def last_batch(files: FaultyFiles) -> tuple[Path, bytes, int]:
 
 
 def flips(byte: int) -> Iterator[int]:
-    """What a byte may become: one bit else, and zero, which is what could look like a lost sector."""
+    """Yield the byte with one bit flipped, and zero, which could be mistaken for a lost sector."""
     yield from sorted({byte ^ 1, 0} - {byte})
 
 
@@ -97,14 +98,14 @@ def recovery_of(files: FaultyFiles) -> WalRecoveryState:
 
 
 def refusal(files: FaultyFiles) -> FatalNodeError:
-    with pytest.raises(FatalNodeError) as refused:
+    with pytest.raises(FatalNodeError) as raised:
         recovery_of(files)
-    return refused.value
+    return raised.value
 
 
 @pytest.mark.deep
 @pytest.mark.parametrize("value", VALUES.values(), ids=VALUES)
-def test_the_last_batch_cut_at_every_byte(value: bytes) -> None:
+def test_last_batch_truncated_at_any_byte_is_discarded_as_torn(value: bytes) -> None:
     files = small_log(write(entry(3, value), entry(4, b"x" * 30)))
     path, data, start = last_batch(files)
     for cut in range(start, len(data)):
@@ -116,28 +117,28 @@ def test_the_last_batch_cut_at_every_byte(value: bytes) -> None:
 
 @pytest.mark.deep
 @pytest.mark.parametrize("value", VALUES.values(), ids=VALUES)
-def test_every_byte_of_every_segment_flipped_is_refused(value: bytes) -> None:
+def test_corrupt_byte_in_any_segment_is_rejected_with_record_offset(value: bytes) -> None:
     files = small_log(write(entry(3, value), entry(4, b"x" * 30)), segment_bytes=1000, before=3)
     paths = segments_in(files)
     assert len(paths) == 2
     for path in paths if value == VALUES["small"] else paths[1:]:  # the first is the same for all
         data = written(files, path)
-        for at in range(len(data)):
-            for byte in flips(data[at]):
-                files.put_durable_file(path, data[:at] + bytes((byte,)) + data[at + 1 :])
+        for offset in range(len(data)):
+            for byte in flips(data[offset]):
+                files.put_durable_file(path, data[:offset] + bytes((byte,)) + data[offset + 1 :])
                 error = refusal(files)
-                assert error.exit_code in (65, 78), (at, byte)
-                found = re.search(rf"^{path}: damaged at byte (\d+): .*Replace this member", str(error))
-                assert found, error
+                assert error.exit_code in (65, 78), (offset, byte)
+                match = re.search(rf"^{path}: damaged at byte (\d+): .*Replace this member", str(error))
+                assert match, error
                 assert "\n" not in str(error)
-                # The offset is that of the record, the header, that holds the bad byte.
-                assert 0 <= at - int(found[1]) < max(FILE_HEADER_BYTES, len(value) + 96)
+                # The error gives the offset of the record or header that contains the corrupt byte.
+                assert 0 <= offset - int(match[1]) < max(FILE_HEADER_BYTES, len(value) + 96)
         files.put_durable_file(path, data)
     assert indexes(recovery_of(files)) == [1, 2, 3, 4]
 
 
-def test_the_first_batch_after_a_header_is_never_torn() -> None:
-    """It was durable before the file had its name."""
+def test_truncated_or_corrupt_first_batch_is_rejected_not_treated_as_torn() -> None:
+    """The first batch is durable before the segment gets its final name."""
     files = FaultyFiles()
     open_wal(files)
     path, data, start = last_batch(files)
@@ -145,13 +146,13 @@ def test_the_first_batch_after_a_header_is_never_torn() -> None:
     for cut in range(len(data)):
         files.put_durable_file(path, data[:cut])
         assert refusal(files).exit_code == 65
-    for at in range(len(data)):
-        for byte in flips(data[at]):
-            files.put_durable_file(path, data[:at] + bytes((byte,)) + data[at + 1 :])
+    for offset in range(len(data)):
+        for byte in flips(data[offset]):
+            files.put_durable_file(path, data[:offset] + bytes((byte,)) + data[offset + 1 :])
             assert refusal(files).exit_code == 65
 
 
-def test_a_cut_segment_that_is_not_the_last_is_refused() -> None:
+def test_non_final_segment_with_missing_or_extra_bytes_is_rejected() -> None:
     files = small_log(write(entry(3, DENSE)), segment_bytes=600)
     first = segments_in(files)[0]
     data = written(files, first)
@@ -176,9 +177,8 @@ def lose(data: bytes, lost: tuple[tuple[int, int], ...]) -> bytes:
 
 @pytest.mark.parametrize("name", VALUES)
 @pytest.mark.parametrize("before", [0, 1, 2, 3])
-def test_every_set_of_lost_sectors_of_the_last_batch(name: str, before: int) -> None:
-    """The earlier batches are there, whatever was lost, and nothing of the last one. Every sector counts:
-    none is all zeros by nature."""
+def test_losing_any_sectors_of_last_batch_discards_only_that_batch(name: str, before: int) -> None:
+    """Every lost sector is detectable, because no sector is written as all zeros."""
     files = small_log(write(entry(before + 1, VALUES[name]), entry(before + 2, b"x" * 30)), before=before)
     path, data, start = last_batch(files)
     sectors = split_into_sectors(start, len(data))
@@ -190,8 +190,8 @@ def test_every_set_of_lost_sectors_of_the_last_batch(name: str, before: int) -> 
             assert indexes(recovered) == earlier, lost
 
 
-def test_a_sector_that_reads_as_zeros_before_a_later_commit_is_refused() -> None:
-    """Not torn: when the later batch was written, this one was durable."""
+def test_zeroed_sector_before_later_commit_is_rejected_as_corrupt() -> None:
+    """This can't be a torn write: the sector was durable before the later batch was written."""
     files = small_log(write(entry(5, DENSE)), before=4)
     path, data, start = last_batch(files)
     for sector in split_into_sectors(FILE_HEADER_BYTES, start):
@@ -202,12 +202,12 @@ def test_a_sector_that_reads_as_zeros_before_a_later_commit_is_refused() -> None
         assert "was committed later" in str(error) or sector[0] < FILE_HEADER_BYTES + 64, "the first batch"
 
 
-# A long run of every byte there is, so that no mask helps, and the zeros at a sector's length.
+# A long run of every byte value, so that no mask helps. The run of zeros spans whole sectors.
 DEFEATS_THE_MASK = b"".join(bytes((byte,)) * (130 if byte else 1600) for byte in range(256))
 
 
-def test_a_value_that_defeats_the_mask_is_still_safe() -> None:
-    """A lost sector may be taken for damage then, but damage never for a lost sector."""
+def test_corruption_in_almost_all_zero_sector_is_not_mistaken_for_torn_write() -> None:
+    """If a value defeats the mask, a lost sector may be mistaken for corruption, but never the reverse."""
     value = DEFEATS_THE_MASK[:512] + b"\1" + DEFEATS_THE_MASK[512:]
     files = small_log(write(entry(3, value)))
     path, data, start = last_batch(files)
@@ -224,9 +224,12 @@ def test_a_value_that_defeats_the_mask_is_still_safe() -> None:
     assert indexes(recovery_of(files)) == [1, 2]
 
 
-def test_a_value_that_imitates_the_log_does_not_make_a_torn_batch_look_damaged() -> None:
-    """Values are the clients'. A copy of this very segment (a backup kept in the store) holds sound COMMITs,
-    but of earlier batches; any other may hold a later batch's number, but not this segment's salt."""
+def test_commit_records_embedded_in_value_do_not_make_torn_batch_look_corrupt() -> None:
+    """Clients control the values.
+
+    A copy of this segment (a backup kept in the store) contains valid COMMIT records, but of earlier batches.
+    Any other value may contain a later batch number, but not this segment's salt.
+    """
     files = small_log(write(entry(3, DENSE)))
     path, data, start = last_batch(files)
     assert decode_segment_header(data, path).salt != 0
@@ -247,8 +250,8 @@ def test_a_value_that_imitates_the_log_does_not_make_a_torn_batch_look_damaged()
         assert refusal(files).exit_code == 65
 
 
-def test_garbage_after_the_last_batch_is_refused_and_zeros_are_the_end() -> None:
-    """What a crash leaves is a prefix with zeros in it, never something else."""
+def test_trailing_garbage_is_rejected_but_trailing_zeros_are_accepted() -> None:
+    """A crash only ever leaves a prefix of the written data, possibly with zeroed sectors."""
     files = small_log(write(entry(3)))
     path, data, _ = last_batch(files)
     files.put_durable_file(path, data + b"\xee" * 64)
@@ -259,7 +262,7 @@ def test_garbage_after_the_last_batch_is_refused_and_zeros_are_the_end() -> None
 
 
 @pytest.mark.parametrize("zeros", [1, 19, 20, 31, 512, 5000])
-def test_zeros_after_a_whole_batch_are_the_end_of_any_segment(zeros: int) -> None:
+def test_zero_padding_after_complete_batch_is_accepted_in_any_segment(zeros: int) -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files, segment_bytes=600)
     for index in range(1, 7):
@@ -272,7 +275,7 @@ def test_zeros_after_a_whole_batch_are_the_end_of_any_segment(zeros: int) -> Non
     assert (indexes(recovered), recovered.torn_tail_bytes) == ([1, 2, 3, 4, 5, 6], 0)
 
 
-def test_zeros_where_batches_were_are_no_end_while_a_later_segment_tells_of_them() -> None:
+def test_zeroed_batches_at_end_of_non_final_segment_are_rejected() -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files, segment_bytes=600)
     for index in range(1, 7):
@@ -293,11 +296,11 @@ def encoded(data: bytes, record: bytes, batch: int, salt: int, records: int = 1)
     return data + record + encode_commit_record(salt, CommitRecordPayload(batch, records, 0))
 
 
-def entry_record(salt: int, one: Entry) -> bytes:
-    return b"".join(encode_entry_parts(salt, one))
+def entry_record(salt: int, log_entry: Entry) -> bytes:
+    return b"".join(encode_entry_parts(salt, log_entry))
 
 
-def test_sound_records_that_make_no_sense_are_refused() -> None:
+def test_inconsistent_records_with_valid_checksums_are_rejected() -> None:
     files = small_log(write(entry(3)))
     path, data = last_segment(files)
     salt = decode_segment_header(data, path).salt
@@ -322,7 +325,7 @@ def test_sound_records_that_make_no_sense_are_refused() -> None:
         assert error.exit_code == 65
 
 
-def test_a_segment_that_skips_batches_is_refused() -> None:
+def test_gap_in_batch_numbers_or_indexes_between_segments_is_rejected() -> None:
     files = small_log(write(entry(3)))
     path, data = last_segment(files)
     header = dataclasses.replace(
@@ -344,7 +347,7 @@ def test_a_segment_that_skips_batches_is_refused() -> None:
     assert "begins at index 5, but the previous segment ends at 3" in str(refusal(files))
 
 
-def test_a_newer_version_s_files_are_refused_as_such() -> None:
+def test_unknown_record_type_or_entry_kind_is_rejected_as_newer_version() -> None:
     files = small_log(write(entry(3)))
     path, data = last_segment(files)
     salt = decode_segment_header(data, path).salt
@@ -355,7 +358,7 @@ def test_a_newer_version_s_files_are_refused_as_such() -> None:
         header = struct.pack("<IIIBBH", 12, google_crc32c.value(b"x" * 12), first, RecordType.BOOT, 0, second)
         return header + struct.pack("<I", google_crc32c.extend(salt, header)) + b"x" * 12
 
-    for content, what in [
+    for content, description in [
         (encoded(data, with_reserved(0, 1), 6, salt), "a record of type 257"),
         (encoded(data, with_reserved(1, 0), 6, salt), "a record of type 16777217"),
         (encoded(data, unknown_type, 6, salt), "a record of type 77"),
@@ -363,7 +366,7 @@ def test_a_newer_version_s_files_are_refused_as_such() -> None:
     ]:
         files.put_durable_file(path, content)
         error = refusal(files)
-        assert f"byte {len(data)}: {what} was written by a newer version" in str(error)
+        assert f"byte {len(data)}: {description} was written by a newer version" in str(error)
         assert error.exit_code == 78
 
 
@@ -376,7 +379,9 @@ def test_a_newer_version_s_files_are_refused_as_such() -> None:
         (20, b"\2", "the name of the file is", 65),
     ],
 )
-def test_a_header_that_is_whole_and_wrong(at: int, new: bytes, message: str, exit_code: int) -> None:
+def test_segment_header_with_wrong_version_magic_or_file_name_is_rejected(
+    at: int, new: bytes, message: str, exit_code: int
+) -> None:
     files = small_log(write(entry(3)))
     path, data = last_segment(files)
     header = data[:at] + new + data[at + len(new) : FILE_HEADER_BYTES - 4]

@@ -1,4 +1,4 @@
-"""The data directory: made, locked, and refused in one line."""
+"""Tests for creating and locking the data directory, and for the resulting one-line errors."""
 
 from __future__ import annotations
 
@@ -19,28 +19,28 @@ from tests.support.storage.faulty_files import FaultyFiles
 
 
 def refusal(path: Path, files: OsFileSystem | FaultyFiles | None = None) -> FatalNodeError:
-    with pytest.raises(FatalNodeError) as refused:
+    with pytest.raises(FatalNodeError) as raised:
         lock_data_dir(files or OsFileSystem(), path)
-    assert refused.value.exit_code == 73
-    assert "\n" not in str(refused.value)
-    return refused.value
+    assert raised.value.exit_code == 73
+    assert "\n" not in str(raised.value)
+    return raised.value
 
 
-def test_it_is_made_with_its_parents_and_private(tmp_path: Path) -> None:
+def test_data_dir_is_created_with_parents_and_mode_0700(tmp_path: Path) -> None:
     path = tmp_path / "a" / "b"
     lock_data_dir(OsFileSystem(), path).release()
     assert path.stat().st_mode & 0o777 == 0o700
     assert [p.name for p in path.iterdir()] == ["LOCK"]
 
 
-def test_a_second_lock_is_refused_until_the_first_is_released(tmp_path: Path) -> None:
+def test_second_lock_is_rejected_until_first_is_released(tmp_path: Path) -> None:
     first = lock_data_dir(OsFileSystem(), tmp_path)
     assert f"in use by process {os.getpid()};" in str(refusal(tmp_path))
     first.release()
     lock_data_dir(OsFileSystem(), tmp_path).release()
 
 
-def test_a_second_lock_is_refused_without_the_file_and_creates_nothing(tmp_path: Path) -> None:
+def test_second_lock_is_rejected_even_after_lock_file_is_deleted(tmp_path: Path) -> None:
     first = lock_data_dir(OsFileSystem(), tmp_path)
     (tmp_path / "LOCK").unlink()
     assert "in use by another process;" in str(refusal(tmp_path))
@@ -59,7 +59,7 @@ def lock_as_the_first_release(path: Path) -> BinaryIO:
     return file
 
 
-def test_the_first_release_is_excluded_in_both_directions(tmp_path: Path) -> None:
+def test_lock_is_mutually_exclusive_with_file_only_lock_of_first_release(tmp_path: Path) -> None:
     with lock_as_the_first_release(tmp_path):
         assert "in use" in str(refusal(tmp_path))
     lock = lock_data_dir(OsFileSystem(), tmp_path)
@@ -72,7 +72,7 @@ def test_the_first_release_is_excluded_in_both_directions(tmp_path: Path) -> Non
     lock.release()
 
 
-def test_a_lock_that_another_process_has_taken_is_not_renewed(tmp_path: Path) -> None:
+def test_lock_renewal_fails_if_replaced_lock_file_is_held_elsewhere(tmp_path: Path) -> None:
     lock = lock_data_dir(OsFileSystem(), tmp_path)
     (tmp_path / "LOCK").unlink()
     with lock_as_the_first_release(tmp_path), pytest.raises(FatalNodeError, match="in use"):
@@ -80,7 +80,7 @@ def test_a_lock_that_another_process_has_taken_is_not_renewed(tmp_path: Path) ->
     lock.release()
 
 
-def test_a_lock_file_that_seems_missing_once_is_still_held(
+def test_lock_stays_held_after_transient_stat_error_during_renewal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lock = lock_data_dir(OsFileSystem(), tmp_path)
@@ -99,14 +99,16 @@ def test_a_lock_file_that_seems_missing_once_is_still_held(
     lock.release()
 
 
-def test_a_released_lock_is_not_renewed(tmp_path: Path) -> None:
+def test_renewal_does_not_reacquire_released_lock(tmp_path: Path) -> None:
     lock = lock_data_dir(OsFileSystem(), tmp_path)
     lock.release()
     renew_data_dir_lock(lock, tmp_path)
     lock_data_dir(OsFileSystem(), tmp_path).release()
 
 
-def test_a_file_system_that_only_locks_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lock_is_exclusive_on_file_system_that_cannot_lock_directories(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     flock = fcntl.flock
 
     def only_files(fd: int, operation: int) -> None:
@@ -120,7 +122,7 @@ def test_a_file_system_that_only_locks_files(tmp_path: Path, monkeypatch: pytest
     lock.release()
 
 
-def test_a_file_in_its_place_is_refused(tmp_path: Path) -> None:
+def test_data_dir_path_at_or_below_regular_file_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "data"
     path.write_text("")
     assert "Not a directory" in str(refusal(path))
@@ -132,12 +134,12 @@ class Forbidden(FaultyFiles):
         raise PermissionError(13, "Permission denied", str(path))
 
 
-def test_another_user_s_directory_is_refused(tmp_path: Path) -> None:
+def test_permission_error_names_lock_file_and_user_id(tmp_path: Path) -> None:
     message = str(refusal(tmp_path, Forbidden()))
     assert f"{tmp_path / 'LOCK'}: permission denied for user {os.geteuid()}" in message
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="Not applicable: root may do anything")
-def test_a_directory_without_permissions_is_refused(tmp_path: Path) -> None:
+def test_read_only_data_dir_is_rejected_with_permission_denied(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir(mode=0o500)
     assert "permission denied" in str(refusal(tmp_path / "data"))

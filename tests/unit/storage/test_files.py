@@ -1,4 +1,4 @@
-"""Files on the real file system: how large they are, and what a reader finds in them."""
+"""Tests for file preallocation in ``OsFileSystem``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ahead = pytest.mark.skipif(not hasattr(os, "posix_fallocate"), reason="files gro
 
 
 @ahead
-def test_a_file_is_larger_than_what_was_appended_until_it_is_closed(tmp_path: Path) -> None:
+def test_preallocated_file_grows_in_steps_and_is_trimmed_on_close(tmp_path: Path) -> None:
     path = tmp_path / "log"
     file = OsFileSystem().create(path, preallocate_bytes=AHEAD_BYTES)
     content = b""
@@ -34,7 +34,7 @@ def test_a_file_is_larger_than_what_was_appended_until_it_is_closed(tmp_path: Pa
 
 
 @ahead
-def test_what_is_larger_than_a_leap_is_appended_whole(tmp_path: Path) -> None:
+def test_append_larger_than_preallocation_step_is_written_in_full(tmp_path: Path) -> None:
     file = OsFileSystem().create(tmp_path / "log", preallocate_bytes=100)
     for _ in range(3):
         file.append(b"x" * 1000)
@@ -42,7 +42,7 @@ def test_what_is_larger_than_a_leap_is_appended_whole(tmp_path: Path) -> None:
     assert (tmp_path / "log").read_bytes() == b"x" * 3000
 
 
-def test_without_leaps_a_file_is_what_was_appended(tmp_path: Path) -> None:
+def test_file_without_preallocation_contains_only_appended_bytes(tmp_path: Path) -> None:
     file = OsFileSystem().create(tmp_path / "log")
     file.append(b"abc")
     assert (tmp_path / "log").read_bytes() == b"abc"
@@ -50,13 +50,13 @@ def test_without_leaps_a_file_is_what_was_appended(tmp_path: Path) -> None:
 
 @ahead
 @pytest.mark.parametrize("error", [errno.ENOSPC, errno.EOPNOTSUPP], ids=errno.errorcode.get)
-def test_where_it_can_t_leap_it_grows_as_it_is_filled(
+def test_appends_succeed_without_padding_when_fallocate_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: int
 ) -> None:
-    def refuse(*_: int) -> None:
+    def failing_fallocate(*_: int) -> None:
         raise OSError(error, os.strerror(error))
 
-    monkeypatch.setattr(os, "posix_fallocate", refuse)
+    monkeypatch.setattr(os, "posix_fallocate", failing_fallocate)
     file = OsFileSystem().create(tmp_path / "log", preallocate_bytes=AHEAD_BYTES)
     for _ in range(3):
         file.append(b"abc")

@@ -1,4 +1,4 @@
-"""A full disk is no failure of the log: nothing is lost, and the node goes on once there is room."""
+"""Tests for storage on a full disk: no data is lost, and writes resume once space is freed."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, entry, index
 
 @pytest.mark.parametrize("tear", list(TornWriteMode))
 @pytest.mark.parametrize("segment_bytes", [1 << 20, FILE_HEADER_BYTES], ids=["in a segment", "at its end"])
-def test_what_finds_no_room_is_written_once_there_is(
+def test_wal_append_on_full_disk_succeeds_once_space_is_freed(
     tear: TornWriteMode, segment_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nothing of the attempts is left: neither a gap nor a second copy."""
+    """The failed attempts leave neither a gap nor a duplicate."""
     files = FaultyFiles()
     wal, _ = open_wal(files, segment_bytes=segment_bytes)
     wal.append_and_sync([write(entry(1))])
@@ -56,25 +56,24 @@ def test_what_finds_no_room_is_written_once_there_is(
 
 
 @pytest.mark.parametrize("tear", list(TornWriteMode))
-def test_a_start_without_room_for_a_second_file_loses_nothing(tear: TornWriteMode) -> None:
-    """Wherever the power goes while the last segment is written over itself."""
+def test_power_loss_during_wal_recovery_on_full_disk_keeps_synced_entries(tear: TornWriteMode) -> None:
+    """Without space for a copy, recovery rewrites the last segment in place."""
     calls = 0
-    went = True
-    while went:
+    lost_power = True
+    while lost_power:
         files = FaultyFiles(seed=calls)
         wal, _ = open_wal(files)
         wal.append_and_sync([write(entry(1), entry(2))])
         wal.append([write(entry(3, b"never acknowledged"))])
         files.lose_power(TornWriteMode.RANDOM_SECTORS)
-        files.write_errno, files.fail_write_at, files.calls_until_power_cut = (
-            errno.ENOSPC,
-            1,
-            calls,
-        )  # the copy finds no room, what follows does
+        # Only the first write, which copies the segment, runs out of space.
+        files.write_errno = errno.ENOSPC
+        files.fail_write_at = 1
+        files.calls_until_power_cut = calls
         try:
             _, recovered = open_wal(files)
             assert indexes(recovered)[:2] == [1, 2]
-            went = False
+            lost_power = False
         except PowerCut:
             pass
         files.lose_power(tear)
@@ -84,7 +83,7 @@ def test_a_start_without_room_for_a_second_file_loses_nothing(tear: TornWriteMod
     assert calls > 4
 
 
-def test_the_file_system_below(tmp_path: Path) -> None:
+def test_os_file_can_be_rewound_overwritten_and_resized_in_place(tmp_path: Path) -> None:
     files = OsFileSystem()
     path = tmp_path / "file"
     file = files.create(path, preallocate_bytes=4096)
@@ -94,20 +93,19 @@ def test_the_file_system_below(tmp_path: Path) -> None:
     file.append(b"two")
     file.close()
     assert path.read_bytes() == b"one, two"
-    again = files.open_and_overwrite(path, b"one")
-    again.append(b"!")
+    reopened = files.open_and_overwrite(path, b"one")
+    reopened.append(b"!")
     assert path.read_bytes() == b"one! two"
-    again.resize(10)
-    again.rewind(3)
-    again.append(b"?")
-    again.close()
+    reopened.resize(10)
+    reopened.rewind(3)
+    reopened.append(b"?")
+    reopened.close()
     assert path.read_bytes() == b"one? two\0\0"
     space = files.disk_usage(tmp_path)
     assert 0 <= space.free_bytes <= space.total_bytes
 
 
-def test_a_start_is_noted_on_a_disk_that_fills_at_that_moment() -> None:
-    """It takes a piece of the reserve; without one the node says why it can't start."""
+def test_identity_write_on_full_disk_uses_reserve_and_fails_once_exhausted() -> None:
     files = Room()
     identity = NodeIdentity(NodeId("n1"), "00ff" * 4)
     files.create(DIRECTORY / "RESERVE.0").close()
@@ -119,7 +117,7 @@ def test_a_start_is_noted_on_a_disk_that_fills_at_that_moment() -> None:
         write_identity(files, DIRECTORY, identity)
 
 
-def test_a_reserve_is_given_back_piece_by_piece(tmp_path: Path) -> None:
+def test_disk_reserve_is_released_file_by_file(tmp_path: Path) -> None:
     reserve = DiskSpaceReserve(OsFileSystem(), tmp_path)
     reserve.allocate()
     held = os.listdir(tmp_path)  # noqa: PTH208
@@ -133,7 +131,7 @@ def test_a_reserve_is_given_back_piece_by_piece(tmp_path: Path) -> None:
     assert not reserve.release_one_file()
 
 
-def test_a_lock_is_held_though_its_owner_finds_no_room(
+def test_lock_is_acquired_even_if_writing_pid_hits_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> int:
@@ -170,7 +168,7 @@ def restore_and_start(files: SimFileSystem) -> None:
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT], ids=errno.errorcode.get)
-def test_each_write_of_a_restore_and_a_first_start_names_a_lack_of_space(code: int) -> None:
+def test_full_disk_at_any_write_of_restore_or_first_startup_reports_no_space(code: int) -> None:
     failures: list[FatalNodeError] = []
     while True:
         try:
@@ -184,13 +182,14 @@ def test_each_write_of_a_restore_and_a_first_start_names_a_lack_of_space(code: i
 
 
 @pytest.mark.parametrize(("code", "exit_code"), [(errno.EMFILE, 73), (errno.ENOMEM, 73), (errno.EIO, 74)])
-def test_only_a_failed_disk_has_the_exit_code_that_prevents_a_restart(code: int, exit_code: int) -> None:
+def test_io_error_has_exit_code_74_and_resource_exhaustion_has_73(code: int, exit_code: int) -> None:
+    """Exit code 74 prevents an automatic restart, so it is reserved for a failed disk."""
     assert (
         make_disk_failure_error(DIRECTORY, "writing", OSError(code, os.strerror(code))).exit_code == exit_code
     )
 
 
-def test_a_snapshot_uses_the_reserve_except_for_its_last_file() -> None:
+def test_snapshot_on_full_disk_may_use_all_but_last_reserve_file() -> None:
     files = SimFileSystem(Random(0))
     snapshots = SnapshotStore(files, DIRECTORY, OwningNode(CLUSTER, NODE))
     snapshots.space_reserve.allocate()
@@ -206,7 +205,7 @@ def test_a_snapshot_uses_the_reserve_except_for_its_last_file() -> None:
     assert snapshots.space_reserve.file_sizes() == [file_bytes]
 
 
-def test_an_incomplete_file_of_the_reserve_is_completed() -> None:
+def test_allocating_reserve_extends_partial_file_to_full_size() -> None:
     files = SimFileSystem(Random(0))
     files.allocate(DIRECTORY / "RESERVE.0", 1)
     reserve = DiskSpaceReserve(files, DIRECTORY)

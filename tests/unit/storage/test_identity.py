@@ -1,4 +1,4 @@
-"""The node identity file: written whole or not at all, read as it was written, and damage found."""
+"""Tests for the node identity file: round trips, incarnations and corruption detection."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ IDENTITY = NodeIdentity(N1, "00ff" * 4, "0123456789abcdef", {N2: "b:2"}, RUNS)
 RESTORED = RestoredDataMetadata("cd" * 32, SnapshotMeta(Index(7), Term(2), 99), ("fedcba9876543210",))
 
 
-def test_it_is_read_as_it_was_written(tmp_path: Path) -> None:
+def test_identity_reads_back_unchanged_and_leaves_no_temporary_file(tmp_path: Path) -> None:
     files = OsFileSystem()
     assert read_identity(files, tmp_path) is None
     for identity in (IDENTITY, NodeIdentity(N1, "00ff" * 4, starting_data=RESTORED)):
@@ -37,7 +37,7 @@ def test_it_is_read_as_it_was_written(tmp_path: Path) -> None:
     assert files.list_directory(tmp_path) == [IDENTITY_NAME]
 
 
-def test_each_start_is_noted_with_an_id_of_its_own(tmp_path: Path) -> None:
+def test_each_incarnation_is_recorded_with_unique_id(tmp_path: Path) -> None:
     files = OsFileSystem()
     identity = replace(IDENTITY, runs={})
     for number in range(1, 6):
@@ -49,37 +49,37 @@ def test_each_start_is_noted_with_an_id_of_its_own(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [1, 4])
-def test_a_log_that_counts_fewer_starts_is_an_older_copy(number: int, tmp_path: Path) -> None:
-    with pytest.raises(FatalNodeError, match=r"older copy.*raftkv member replace n1") as refused:
+def test_non_increasing_incarnation_is_rejected_as_older_log_copy(number: int, tmp_path: Path) -> None:
+    with pytest.raises(FatalNodeError, match=r"older copy.*raftkv member replace n1") as raised:
         record_incarnation(OsFileSystem(), tmp_path, IDENTITY, number)
-    assert refused.value.exit_code == 65
+    assert raised.value.exit_code == 65
     assert OsFileSystem().list_directory(tmp_path) == []
 
 
-def test_every_damaged_byte_is_found(tmp_path: Path) -> None:
+def test_corrupt_or_truncated_identity_file_never_yields_wrong_identity(tmp_path: Path) -> None:
     files = OsFileSystem()
     path = tmp_path / IDENTITY_NAME
     write_identity(files, tmp_path, IDENTITY)
-    sound = path.read_bytes()
-    complaints: list[FatalNodeError] = []
-    for position in range(len(sound)):
-        for value in (sound[position] ^ 1, 0xFF):
-            path.write_bytes(sound[:position] + bytes([value]) + sound[position + 1 :])
+    intact = path.read_bytes()
+    errors: list[FatalNodeError] = []
+    for position in range(len(intact)):
+        for value in (intact[position] ^ 1, 0xFF):
+            path.write_bytes(intact[:position] + bytes([value]) + intact[position + 1 :])
             try:
-                found = read_identity(files, tmp_path)
+                identity = read_identity(files, tmp_path)
             except FatalNodeError as error:
-                complaints.append(error)
+                errors.append(error)
             else:
-                assert found == IDENTITY  # a blank between the fields
-        path.write_bytes(sound[:position])
-        if position < len(sound) - 1:  # the last is a line's end
+                assert identity == IDENTITY  # only whitespace between fields changed
+        path.write_bytes(intact[:position])
+        if position < len(intact) - 1:  # the last byte is a newline
             with pytest.raises(FatalNodeError):
                 read_identity(files, tmp_path)
-    assert len(complaints) > len(sound)
-    assert all(error.exit_code == 65 and str(path) in str(error) for error in complaints)
+    assert len(errors) > len(intact)
+    assert all(error.exit_code == 65 and str(path) in str(error) for error in errors)
 
 
-def test_one_of_a_newer_release(tmp_path: Path) -> None:
+def test_identity_file_with_newer_format_version_is_rejected(tmp_path: Path) -> None:
     files = OsFileSystem()
     path = tmp_path / IDENTITY_NAME
     write_identity(files, tmp_path, IDENTITY)
@@ -92,7 +92,7 @@ def test_one_of_a_newer_release(tmp_path: Path) -> None:
         read_identity(files, tmp_path)
 
 
-def test_a_directory_that_cannot_be_written(tmp_path: Path) -> None:
+def test_writing_identity_to_missing_directory_fails_with_exit_code_73(tmp_path: Path) -> None:
     with pytest.raises(FatalNodeError, match="can't be written") as caught:
         write_identity(OsFileSystem(), tmp_path / "missing", IDENTITY)
     assert caught.value.exit_code == 73

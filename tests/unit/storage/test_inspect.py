@@ -1,4 +1,4 @@
-"""dump and verify: what a log holds, without touching it."""
+"""Tests for read-only WAL inspection with ``dump_wal`` and ``verify_data_dir``."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def contents(directory: Path) -> dict[str, tuple[bytes, int]]:
     return {p.name: (p.read_bytes(), p.stat().st_mtime_ns) for p in directory.iterdir()}
 
 
-def test_dump(directory: Path) -> None:
+def test_dump_lists_every_record_without_modifying_files(directory: Path) -> None:
     before = contents(directory)
     lines = list(dump_wal(directory))
     assert contents(directory) == before
@@ -55,11 +55,11 @@ def test_dump(directory: Path) -> None:
     assert lines[5].size_bytes == 672
     assert lines[6].detail == {"records": 2, "sparse_sectors": 0}
     assert lines[9].detail == {"index": 2, "term": 1, "time_ms": 20}
-    for one, following in itertools.pairwise(lines):
-        assert one.file != following.file or one.offset + one.size_bytes == following.offset
+    for previous, following in itertools.pairwise(lines):
+        assert previous.file != following.file or previous.offset + previous.size_bytes == following.offset
 
 
-def test_verify_a_sound_log(directory: Path) -> None:
+def test_verify_summarizes_intact_log_without_modifying_files(directory: Path) -> None:
     before = contents(directory)
     files = OsFileSystem()
     report = verify_data_dir(directory)
@@ -74,7 +74,7 @@ def test_verify_a_sound_log(directory: Path) -> None:
     assert (report["torn_tail_bytes"], report["torn_tail"], report["damage"]) == (0, None, None)
 
 
-def test_verify_a_torn_tail(tmp_path: Path) -> None:
+def test_verify_reports_torn_tail_but_no_corruption(tmp_path: Path) -> None:
     write_log(directory := tmp_path, write(entry(3, b"x" * 600, term=2)))
     last = segments_in(OsFileSystem(), directory)[-1]
     # Only the first sector of the last batch was written.
@@ -87,15 +87,15 @@ def test_verify_a_torn_tail(tmp_path: Path) -> None:
     assert len(list(dump_wal(directory))) == 15
 
 
-def test_verify_reports_the_first_damage_in_the_words_of_a_refused_start(directory: Path) -> None:
+def test_verify_reports_corruption_with_same_message_as_startup(directory: Path) -> None:
     first = segments_in(OsFileSystem(), directory)[0]
     data = bytearray(first.read_bytes())
     data[600] ^= 1
     first.write_bytes(data)
-    with pytest.raises(FatalNodeError) as refused:
+    with pytest.raises(FatalNodeError) as raised:
         open_wal(OsFileSystem(), directory)
     report = verify_data_dir(directory)
-    assert report["damage"] == str(refused.value)
+    assert report["damage"] == str(raised.value)
     assert (report["segments"], report["batches"], report["total_bytes"]) == (1, 1, 576)
     lines = dump_wal(directory)
     assert [next(lines).type, next(lines).type] == [RecordType.BOOT, RecordType.COMMIT]
@@ -103,7 +103,7 @@ def test_verify_reports_the_first_damage_in_the_words_of_a_refused_start(directo
         next(lines)
 
 
-def test_a_directory_that_holds_no_log(tmp_path: Path) -> None:
+def test_dump_and_verify_accept_empty_directory_but_not_missing_directory(tmp_path: Path) -> None:
     report = verify_data_dir(tmp_path)
     assert (report["node"], report["segments"], report["damage"]) == (None, 0, None)
     assert list(dump_wal(tmp_path)) == []

@@ -1,4 +1,4 @@
-"""The summary of a log, which decides what may follow, agrees with the log's entries."""
+"""Property test for the term tracker of ``RecoveredLog``, which decides which writes may follow."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from raftkv.storage.recovery import RecoveredLog
 from tests.support.scale import examples
 from tests.support.storage.samples import entry, position
 
-# Mostly next to the end, of a few terms: runs, overwrites, boundaries that just fit or just don't.
+# Indexes near the log's end, with few terms, produce runs, overwrites, and barely valid or invalid
+# boundaries.
 STEPS = st.lists(
     st.tuples(
         st.sampled_from(["put"] * 6 + ["boundary", "reopen", "settle"]), st.integers(-4, 3), st.integers(1, 3)
@@ -22,17 +23,19 @@ STEPS = st.lists(
 
 
 def reopened(log: RecoveredLog) -> RecoveredLog:
-    """As the next start reads it."""
-    again = RecoveredLog()
-    again.set_start_position(log.boundary)
-    assert all(again.try_append_or_replace(each) for each in log.entries)
-    again.term_tracker.finalized_index = log.term_tracker.finalized_index
-    return again
+    """Return the log as the next startup would recover it."""
+    recovered = RecoveredLog()
+    recovered.set_start_position(log.boundary)
+    assert all(recovered.try_append_or_replace(stored) for stored in log.entries)
+    recovered.term_tracker.finalized_index = log.term_tracker.finalized_index
+    return recovered
 
 
 @examples(400)
 @given(start=st.sampled_from([position(0, 0), position(5), position(5, 3)]), steps=STEPS)
-def test_the_summary_agrees_with_the_entries(start: SnapshotMeta, steps: list[tuple[str, int, int]]) -> None:
+def test_term_tracker_matches_log_entries_after_random_operations(
+    start: SnapshotMeta, steps: list[tuple[str, int, int]]
+) -> None:
     log = RecoveredLog()
     log.set_start_position(start)
     for step, distance, term in steps:
@@ -49,11 +52,14 @@ def test_the_summary_agrees_with_the_entries(start: SnapshotMeta, steps: list[tu
             log.term_tracker.finalize_through(Index(index))
         else:
             log = reopened(log)
-        kept = [log.boundary, *(SnapshotMeta(each.index, each.term, each.time_ms) for each in log.entries)]
-        assert log.term_tracker.last_position == kept[-1]
-        for each in kept:
+        positions = [
+            log.boundary,
+            *(SnapshotMeta(stored.index, stored.term, stored.time_ms) for stored in log.entries),
+        ]
+        assert log.term_tracker.last_position == positions[-1]
+        for meta in positions:
             assert (
-                each.index < log.term_tracker.finalized_index
-                or log.term_tracker.term_at(each.index) == each.term
+                meta.index < log.term_tracker.finalized_index
+                or log.term_tracker.term_at(meta.index) == meta.term
             )
-        assert log.term_tracker.term_at(Index(kept[-1].index + 1)) is None
+        assert log.term_tracker.term_at(Index(positions[-1].index + 1)) is None

@@ -1,4 +1,4 @@
-"""A log that has lost its end is noticed and repaired, and no crash is mistaken for that."""
+"""Tests for the WAL manifest: a truncated log is detected and repaired, and no crash is mistaken for one."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ ENDS = [*TornWriteMode, None]  # None: the process is killed
 
 @dataclass
 class Node:
-    """Uses its disk as a node does, and remembers what it has promised."""
+    """Uses storage as a node does, and tracks the term and entries that it has acknowledged."""
 
     files: FileSystem = field(default_factory=FaultyFiles)
     directory: Path = DIRECTORY
@@ -129,7 +129,7 @@ class Node:
         assert all_of(opened)[: len(self.entries)] == self.entries
 
     def check_keeps_promises(self) -> None:
-        """Either nothing is lost, or the node answers for it."""
+        """Assert that nothing acknowledged is lost, unless a repair has recorded the old log end."""
         opened = self.start(repairs=True)
         log = opened.recovery.log
         assert log.hard_state.current_term >= self.term + self.was_repaired
@@ -139,7 +139,10 @@ class Node:
 
 
 def written(*, is_stopped: bool) -> Node:
-    """Two segments. The last vote is in a term without entries, beyond the first limit of the manifest."""
+    """Return a node with two segments.
+
+    Its last vote is in a term without entries, beyond the manifest's initial term limit.
+    """
     node = Node()
     node.start()
     node.vote(1)
@@ -159,7 +162,7 @@ def without(contents: Mapping[Path, bytes], *paths: Path) -> dict[Path, bytes]:
 
 
 def places(size_bytes: int) -> list[int]:
-    """The beginnings of all possible records, and other bytes: all of them at full scale."""
+    """Return all aligned record offsets, and a sample of the other offsets (all at full scale)."""
     others = Random(0).sample(range(size_bytes), min(size_bytes, scaled(200)))
     return sorted({*range(0, size_bytes, 32), *others})
 
@@ -173,30 +176,32 @@ def lost_ends(node: Node) -> Iterator[dict[Path, bytes]]:
     yield without(contents, *(path for path in contents if path.suffix == ".log"))
 
 
-# -- damage is noticed -------------------------------------------------------------------------------------
+# -- corruption is detected --------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("is_stopped", [False, True])
-def test_a_segment_that_is_cut_anywhere_is_repaired(is_stopped: bool) -> None:
+def test_last_segment_truncated_at_any_offset_is_repaired(is_stopped: bool) -> None:
     node = written(is_stopped=is_stopped)
-    contents, (last, size_bytes) = node.contents, node.opened.wal.synced_path_and_offset
-    for at in places(size_bytes):
-        damaged = node.on({**contents, last: contents[last][:at]})
+    contents = node.contents
+    last, size_bytes = node.opened.wal.synced_path_and_offset
+    for offset in places(size_bytes):
+        damaged = node.on({**contents, last: contents[last][:offset]})
         damaged.check_keeps_promises()
-        assert damaged.was_repaired, at
+        assert damaged.was_repaired, offset
 
 
-def test_zeros_at_the_end_are_repaired_after_an_orderly_stop() -> None:
+def test_zeroed_log_tail_is_repaired_after_graceful_shutdown() -> None:
     node = written(is_stopped=True)
-    contents, (last, size_bytes) = node.contents, node.opened.wal.synced_path_and_offset
-    for at in places(len(contents[last].rstrip(b"\0"))):
-        damaged = node.on({**contents, last: contents[last][:at] + bytes(size_bytes - at)})
+    contents = node.contents
+    last, size_bytes = node.opened.wal.synced_path_and_offset
+    for offset in places(len(contents[last].rstrip(b"\0"))):
+        damaged = node.on({**contents, last: contents[last][:offset] + bytes(size_bytes - offset)})
         damaged.check_keeps_promises()
-        assert damaged.was_repaired, at
+        assert damaged.was_repaired, offset
 
 
-def test_after_a_crash_zeros_at_the_end_look_like_unused_space() -> None:
-    """This limit is documented."""
+def test_zeroed_last_batch_goes_undetected_after_crash() -> None:
+    """The zeros look like preallocated space. This limitation is documented."""
     node = written(is_stopped=False)
     last, size_bytes = node.opened.wal.synced_path_and_offset
     node.append(10)
@@ -205,18 +210,18 @@ def test_after_a_crash_zeros_at_the_end_look_like_unused_space() -> None:
     assert all_of(node.start()) == node.entries[:-1]
 
 
-def test_a_flipped_bit_that_hides_the_last_vote_is_repaired() -> None:
+def test_flipped_bit_that_hides_last_vote_is_repaired() -> None:
     node = written(is_stopped=False)
     last, size_bytes = node.opened.wal.synced_path_and_offset
-    for at in (10, size_bytes - 40, size_bytes - 10):
+    for offset in (10, size_bytes - 40, size_bytes - 10):
         damaged = node.on(node.contents)
-        damaged.disk.flip_bit_at(last, at, 0)
+        damaged.disk.flip_bit_at(last, offset, 0)
         damaged.check_keeps_promises()
         assert damaged.was_repaired
 
 
 @pytest.mark.parametrize("is_stopped", [False, True])
-def test_missing_segments_are_repaired(is_stopped: bool) -> None:
+def test_log_with_missing_or_truncated_segments_is_repaired(is_stopped: bool) -> None:
     node = written(is_stopped=is_stopped)
     for contents in lost_ends(node):
         damaged = node.on(contents)
@@ -224,7 +229,7 @@ def test_missing_segments_are_repaired(is_stopped: bool) -> None:
         assert damaged.was_repaired
 
 
-def test_after_an_orderly_stop_a_repair_knows_the_exact_term_and_end() -> None:
+def test_repair_after_graceful_shutdown_uses_exact_term_and_log_end() -> None:
     node = written(is_stopped=True)
     log = node.on(next(lost_ends(node))).start(repairs=True).recovery.log
     assert (log.hard_state.current_term, log.log_end_before_repair) == (
@@ -233,7 +238,7 @@ def test_after_an_orderly_stop_a_repair_knows_the_exact_term_and_end() -> None:
     )
 
 
-def test_an_orderly_stop_during_a_repair_keeps_the_lost_end() -> None:
+def test_graceful_shutdown_during_repair_preserves_original_log_end() -> None:
     node = written(is_stopped=True)
     node = node.on(next(lost_ends(node)))
     node.start(repairs=True).wal.close_cleanly()
@@ -242,7 +247,7 @@ def test_an_orderly_stop_during_a_repair_keeps_the_lost_end() -> None:
 
 
 @pytest.mark.parametrize("is_stopped", [False, True])
-def test_a_segment_from_before_the_last_start_or_stop_is_repaired(is_stopped: bool) -> None:
+def test_stale_segment_from_before_last_startup_or_shutdown_is_repaired(is_stopped: bool) -> None:
     node = written(is_stopped=False)
     last = node.opened.wal.active_segment_path
     older = node.contents[last]
@@ -258,15 +263,16 @@ def test_a_segment_from_before_the_last_start_or_stop_is_repaired(is_stopped: bo
     assert damaged.was_repaired
 
 
-def test_losing_only_unused_space_is_no_damage() -> None:
+def test_truncating_only_preallocated_space_needs_no_repair() -> None:
     node = written(is_stopped=False)
-    contents, (last, size_bytes) = node.contents, node.opened.wal.synced_path_and_offset
+    contents = node.contents
+    last, size_bytes = node.opened.wal.synced_path_and_offset
     node.on({**contents, last: contents[last][: size_bytes + 32]}).check_intact()
 
 
 @pytest.mark.parametrize("is_stopped", [False, True])
-def test_no_single_file_takes_a_promise_with_it(is_stopped: bool) -> None:
-    """Each file is missing, shortened, or replaced by a copy from an earlier start."""
+def test_losing_any_single_file_never_silently_drops_term_or_entries(is_stopped: bool) -> None:
+    """Each file in turn is deleted, truncated, or replaced by a copy from an earlier incarnation."""
     node = Node()
     load_or_create_identity(node.files, DIRECTORY, NODE)
     copies = [node.contents]
@@ -284,7 +290,9 @@ def test_no_single_file_takes_a_promise_with_it(is_stopped: bool) -> None:
     contents = node.contents
     for path, data in contents.items():
         older = [copy[path] for copy in copies[:-1] if path in copy]
-        changed = [{**contents, path: each} for each in (b"", data[: len(data.rstrip(b"\0")) // 2], *older)]
+        changed = [
+            {**contents, path: variant} for variant in (b"", data[: len(data.rstrip(b"\0")) // 2], *older)
+        ]
         for damaged in (without(contents, path), *changed):
             other = node.on(damaged)
             try:
@@ -295,7 +303,7 @@ def test_no_single_file_takes_a_promise_with_it(is_stopped: bool) -> None:
                 assert verify_data_dir(DIRECTORY, other.files)["damage"]
 
 
-def test_a_damaged_manifest_is_replaced() -> None:
+def test_missing_or_corrupt_manifest_is_reported_and_rewritten_at_startup() -> None:
     node = written(is_stopped=False)
     for contents in (without(node.contents, MANIFEST), {**node.contents, MANIFEST: bytes(512)}):
         damaged = node.on(contents)
@@ -306,7 +314,7 @@ def test_a_damaged_manifest_is_replaced() -> None:
         damaged.check_intact()
 
 
-def test_a_shortened_log_is_not_repaired_without_its_current_manifest() -> None:
+def test_truncated_log_is_unrepairable_without_current_manifest() -> None:
     node = written(is_stopped=False)
     older = node.contents[MANIFEST]
     node.end(None)
@@ -321,14 +329,14 @@ def test_a_shortened_log_is_not_repaired_without_its_current_manifest() -> None:
 # -- all readers agree -------------------------------------------------------------------------------------
 
 
-def test_the_tools_agree_with_a_start() -> None:
+def test_offline_tools_detect_truncated_log_as_startup_does() -> None:
     node = written(is_stopped=True)
     for contents in lost_ends(node):
         damaged = node.on(contents)
-        with pytest.raises(TruncatedLogError) as refused:
+        with pytest.raises(TruncatedLogError) as raised:
             damaged.start()
         report = verify_data_dir(DIRECTORY, damaged.files)
-        assert (report["damage"], report["repairable"]) == (str(refused.value), refused.value.finding)
+        assert (report["damage"], report["repairable"]) == (str(raised.value), raised.value.finding)
         assert report["torn_tail"] is None
         with pytest.raises(TruncatedLogError):
             list(dump_wal(DIRECTORY, damaged.files))
@@ -337,7 +345,7 @@ def test_the_tools_agree_with_a_start() -> None:
         assert damaged.contents == contents
 
 
-def test_a_log_that_has_lost_all_entries_is_not_a_new_one() -> None:
+def test_log_truncated_to_its_first_batch_does_not_count_as_empty() -> None:
     node = Node()
     last, size_bytes = node.start().wal.synced_path_and_offset
     node.vote(1)
@@ -347,7 +355,7 @@ def test_a_log_that_has_lost_all_entries_is_not_a_new_one() -> None:
     assert not has_empty_log(node.files, DIRECTORY, identity)
 
 
-def test_the_only_member_refuses_and_names_the_remedies() -> None:
+def test_sole_member_with_truncated_log_fails_to_start_and_suggests_remedies() -> None:
     node = written(is_stopped=True)
     node = node.on(next(lost_ends(node)))
     identity = read_identity(node.files, DIRECTORY)
@@ -359,26 +367,26 @@ def test_the_only_member_refuses_and_names_the_remedies() -> None:
         node.start()
 
 
-def test_scrubbing_finds_what_a_start_would() -> None:
-    def found(node: Node) -> list[Path]:
+def test_scrub_reports_truncated_or_missing_segment_manifest_and_identity() -> None:
+    def corrupt_paths(node: Node) -> list[Path]:
         steps = scrub(node.files, node.opened.snapshots, node.opened.wal.synced_path_and_offset)
         return [step.path for step in steps if isinstance(step, CorruptFileReport)]
 
     last, size_bytes = written(is_stopped=False).opened.wal.synced_path_and_offset
     for path in (last, MANIFEST, IDENTITY):
         node = written(is_stopped=False)
-        assert found(node) == []
+        assert corrupt_paths(node) == []
         node.disk.lose_file_tail(path, size_bytes - 32 if path == last else 100)
-        assert found(node) == [path]
+        assert corrupt_paths(node) == [path]
         node.files.unlink(path)
-        assert found(node) == [path]
+        assert corrupt_paths(node) == [path]
 
 
-# -- no crash looks like damage ----------------------------------------------------------------------------
+# -- crashes are not mistaken for corruption ---------------------------------------------------------------
 
 
 def live(node: Node) -> None:
-    """Everything that writes the manifest, or changes the size of a segment."""
+    """Run every operation that writes the manifest or changes a segment's size."""
     node.start()
     node.vote(1)
     node.append(400, 400, 6_000, 10)
@@ -392,29 +400,29 @@ def live(node: Node) -> None:
 
 
 def live_on_a_full_disk(node: Node) -> None:
-    """Starts have no space for a second file, and writes have to wait for space."""
+    """Run a workload in which startup has no space to copy a segment, and writes must wait for space."""
 
-    def make_room() -> bool:
+    def free_space() -> bool:
         node.disk.fill_disk(node.disk.free_bytes + 700)
         return True
 
     node.start()
     node.vote(1)
-    for ends_in_order in (False, True):
+    for is_graceful in (False, True):
         node.append(1_200)
-        if ends_in_order:
+        if is_graceful:
             node.opened.wal.close_cleanly()
         else:
             node.opened.wal.close()
         node.disk.fill_disk(700)
-        pytest.MonkeyPatch().setattr(node.start().wal, "wait_for_space", make_room)
+        pytest.MonkeyPatch().setattr(node.start().wal, "wait_for_space", free_space)
         node.append(900)
     node.disk.fill_disk(0)
     assert node.opened.wal.close_cleanly()
 
 
 def interrupted(script: Callable[[Node], object], make: Callable[[int], Node]) -> Iterator[Node]:
-    """A node from ``make`` for each call of the file system at which ``script`` can be interrupted."""
+    """Yield a node from ``make`` for each file system call at which ``script`` can be interrupted."""
     for calls in count():
         node = make(calls)
         node.disk.calls_until_power_cut = calls
@@ -434,13 +442,15 @@ def new_node(seed: int) -> Node:
     [
         TornWriteMode.RANDOM_SECTORS_AND_TRUNCATED,
         *(
-            pytest.param(each, marks=pytest.mark.deep)
-            for each in ENDS
-            if each is not TornWriteMode.RANDOM_SECTORS_AND_TRUNCATED
+            pytest.param(mode, marks=pytest.mark.deep)
+            for mode in ENDS
+            if mode is not TornWriteMode.RANDOM_SECTORS_AND_TRUNCATED
         ),
     ],
 )
-def test_a_crash_at_any_call_is_no_damage(script: Callable[[Node], None], tear: TornWriteMode | None) -> None:
+def test_crash_at_any_file_system_call_leaves_log_intact(
+    script: Callable[[Node], None], tear: TornWriteMode | None
+) -> None:
     for node in interrupted(script, new_node):
         node.end(tear)
         node.check_intact()
@@ -449,7 +459,7 @@ def test_a_crash_at_any_call_is_no_damage(script: Callable[[Node], None], tear: 
 @pytest.mark.deep
 @pytest.mark.parametrize(("script", "is_full"), [(live, False), (live_on_a_full_disk, True)])
 @pytest.mark.parametrize("first", [None, TornWriteMode.RANDOM_SECTORS])
-def test_a_second_crash_at_any_call_of_the_next_start_is_no_damage(
+def test_second_crash_during_recovery_leaves_log_intact(
     script: Callable[[Node], None], is_full: bool, first: TornWriteMode | None
 ) -> None:
     def start(node: Node) -> None:
@@ -475,8 +485,8 @@ def test_a_second_crash_at_any_call_of_the_next_start_is_no_damage(
 
 @pytest.mark.parametrize("call", ["write", "sync"])
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_failure_of_any_call_is_no_damage(call: str, restarts: bool) -> None:
-    """After a failed sync, a restart finds data in the page cache that a power cut then takes away."""
+def test_failure_of_any_write_or_sync_leaves_log_intact(call: str, restarts: bool) -> None:
+    """After a failed sync, a restart reads data from the page cache that a power cut then discards."""
     complete = Node()
     live(complete)
     for number in range(1, getattr(complete.disk, f"{call}s") + 1):
@@ -494,7 +504,7 @@ def test_a_failure_of_any_call_is_no_damage(call: str, restarts: bool) -> None:
 @pytest.mark.deep
 @pytest.mark.parametrize("script", [live, live_on_a_full_disk])
 @pytest.mark.parametrize("tear", TornWriteMode)
-def test_the_end_may_be_lost_after_a_crash_at_any_call(
+def test_truncation_after_crash_never_silently_drops_term_or_entries(
     script: Callable[[Node], None], tear: TornWriteMode
 ) -> None:
     for node in interrupted(script, new_node):
@@ -505,7 +515,7 @@ def test_the_end_may_be_lost_after_a_crash_at_any_call(
 
 
 @pytest.mark.parametrize("tear", TornWriteMode)
-def test_a_crash_at_any_call_of_a_repair_forgets_nothing(tear: TornWriteMode) -> None:
+def test_crash_during_repair_preserves_term_and_original_log_end(tear: TornWriteMode) -> None:
     whole = written(is_stopped=tear is TornWriteMode.LOST)
     for contents in lost_ends(whole):
         for node in interrupted(lambda node: node.start(repairs=True), lambda seed: whole.on(contents, seed)):  # noqa: B023
@@ -517,7 +527,7 @@ def test_a_crash_at_any_call_of_a_repair_forgets_nothing(tear: TornWriteMode) ->
 # -- costs, and real files ---------------------------------------------------------------------------------
 
 
-def test_a_write_and_a_vote_need_one_sync_each() -> None:
+def test_append_and_vote_within_term_headroom_need_single_sync_each() -> None:
     node = Node()
     node.start()
     before = node.disk.sync_calls
@@ -526,7 +536,7 @@ def test_a_write_and_a_vote_need_one_sync_each() -> None:
     assert node.disk.sync_calls == before + 3
 
 
-def test_a_real_segment_has_unused_space_until_it_is_full_or_stopped(tmp_path: Path) -> None:
+def test_segment_preallocation_is_trimmed_on_rotation_and_graceful_shutdown(tmp_path: Path) -> None:
     node = Node(OsFileSystem(), tmp_path)
     wal = node.start().wal
     first = wal.active_segment_path

@@ -1,4 +1,4 @@
-"""The zeros that are written ahead of small appends, and the page cache."""
+"""Tests for ``OsAppendFile``: zero-filling ahead of small appends, and page cache eviction."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftkv.storage.disk import OsAppendFile
 pytestmark = pytest.mark.skipif(not hasattr(os, "posix_fallocate"), reason="nothing is allocated in advance")
 
 
-def test_they_never_replace_data(tmp_path: Path) -> None:
+def test_zero_fill_never_overwrites_appended_data(tmp_path: Path) -> None:
     random = Random(1)
     path = tmp_path / "log"
     expected = b""
@@ -29,7 +29,9 @@ def test_they_never_replace_data(tmp_path: Path) -> None:
     assert path.read_bytes() == expected
 
 
-def test_only_a_full_disk_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_zero_fill_ignores_full_disk_but_raises_io_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     errors = iter((errno.ENOSPC, errno.EIO))
 
     def fail(*arguments: object) -> None:
@@ -42,7 +44,9 @@ def test_only_a_full_disk_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyP
             file.append(b"beyond the zeros")
 
 
-def test_synced_data_leaves_the_page_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sync_requests_page_cache_eviction_once_per_synced_range(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     dropped: list[tuple[int, int]] = []
 
     def advise(fd: int, offset: int, size_bytes: int, advice: int) -> None:

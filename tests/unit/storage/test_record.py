@@ -1,4 +1,4 @@
-"""The record format: exact bytes, round trips, and every damaged byte found."""
+"""Tests for the WAL record format: byte layout, round trips and corruption detection."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ COMMITS = st.builds(
 )
 
 
-def test_an_entry_byte_for_byte() -> None:
-    """docs/internals/wal.md's table. NB: a change here is a change of the format: it needs a new version."""
-    one = Entry(Index(7), Term(3), EntryKind.BATCH, 1000, b"hello")
-    encoded = b"".join(r.encode_entry_parts(0xA1B2C3D4, one))
+def test_entry_record_encoding_matches_documented_byte_layout() -> None:
+    """See the table in docs/internals/wal.md. A change here needs a new format version."""
+    log_entry = Entry(Index(7), Term(3), EntryKind.BATCH, 1000, b"hello")
+    encoded = b"".join(r.encode_entry_parts(0xA1B2C3D4, log_entry))
     payload = (
         b"\x07\0\0\0\0\0\0\0"
         b"\x03\0\0\0\0\0\0\0"
@@ -53,7 +53,7 @@ def test_an_entry_byte_for_byte() -> None:
     assert len(encoded) == 64
 
 
-def test_a_commit_is_one_unit_of_alignment() -> None:
+def test_commit_record_fills_exactly_one_alignment_unit() -> None:
     encoded = r.encode_commit_record(1, r.CommitRecordPayload(2**48 - 1, 2**24 - 1, 2**24 - 1))
     assert len(encoded) == r.COMMIT_RECORD_BYTES == r.ALIGNMENT_BYTES
     assert r.SECTOR_BYTES % r.ALIGNMENT_BYTES == 0
@@ -61,7 +61,9 @@ def test_a_commit_is_one_unit_of_alignment() -> None:
 
 
 @given(U32, ENTRIES, HARD_STATES, COMMITS)
-def test_round_trip(salt: int, one: Entry, hard_state: HardState, commit: r.CommitRecordPayload) -> None:
+def test_encoded_records_are_aligned_and_decode_to_original_values(
+    salt: int, one: Entry, hard_state: HardState, commit: r.CommitRecordPayload
+) -> None:
     incarnation = one.time_ms
     parts = [
         b"".join(r.encode_entry_parts(salt, one)),
@@ -84,37 +86,41 @@ def test_round_trip(salt: int, one: Entry, hard_state: HardState, commit: r.Comm
 
 
 @given(U32, ENTRIES, st.data())
-def test_one_damaged_byte_is_found(salt: int, one: Entry, data: st.DataObject) -> None:
+def test_any_corrupt_byte_is_reported_as_header_or_payload_corruption(
+    salt: int, one: Entry, data: st.DataObject
+) -> None:
     encoded = bytearray(b"".join(r.encode_entry_parts(salt, one)))
-    at = data.draw(st.integers(0, len(encoded) - 1))
-    encoded[at] ^= data.draw(st.integers(1, 255))
+    offset = data.draw(st.integers(0, len(encoded) - 1))
+    encoded[offset] ^= data.draw(st.integers(1, 255))
     with pytest.raises(r.BadRecordError) as bad:
         r.read_record(bytes(encoded), 0, salt)
-    wanted = r.RecordDefect.HEADER_CORRUPT if at < r.RECORD_HEADER_BYTES else r.RecordDefect.PAYLOAD_CORRUPT
-    assert bad.value.defect is wanted
+    expected = (
+        r.RecordDefect.HEADER_CORRUPT if offset < r.RECORD_HEADER_BYTES else r.RecordDefect.PAYLOAD_CORRUPT
+    )
+    assert bad.value.defect is expected
 
 
 @given(U32, ENTRIES, st.data())
-def test_a_cut_record_says_so(salt: int, one: Entry, data: st.DataObject) -> None:
+def test_truncated_record_error_identifies_truncated_part(salt: int, one: Entry, data: st.DataObject) -> None:
     encoded = b"".join(r.encode_entry_parts(salt, one))
-    at = data.draw(st.integers(0, len(encoded) - 1))
+    offset = data.draw(st.integers(0, len(encoded) - 1))
     with pytest.raises(r.BadRecordError) as bad:
-        r.read_record(encoded[:at], 0, salt)
-    if at == 0:
+        r.read_record(encoded[:offset], 0, salt)
+    if offset == 0:
         assert bad.value.defect is r.RecordDefect.NO_COMMIT
-    elif at < r.RECORD_HEADER_BYTES:
+    elif offset < r.RECORD_HEADER_BYTES:
         assert bad.value.defect is r.RecordDefect.HEADER_TRUNCATED
     else:
         assert (bad.value.defect, bad.value.end) == (r.RecordDefect.PAYLOAD_TRUNCATED, len(encoded))
 
 
-def test_zeros_are_no_record() -> None:
+def test_zeroed_sector_is_not_a_valid_record() -> None:
     for salt in (0, 1, 2**32 - 1):
         with pytest.raises(r.BadRecordError):
             r.read_record(bytes(512), 0, salt)
 
 
-def test_commits_are_found_between_rubble() -> None:
+def test_commit_search_finds_records_surrounded_by_garbage() -> None:
     commits = [r.encode_commit_record(9, r.CommitRecordPayload(n, n, 0)) for n in (5, 6)]
     data = b"\xff" * 64 + commits[0] + bytes(96) + commits[1] + b"\xff" * 7
     found = [(record.offset, commit.batch_number) for record, commit in r.find_commit_records(data, 32, 9)]
@@ -122,7 +128,7 @@ def test_commits_are_found_between_rubble() -> None:
     assert list(r.find_commit_records(data, 224, 9)) == []
 
 
-def test_only_sound_aligned_commits_of_this_segment_are_found() -> None:
+def test_commit_search_skips_misaligned_corrupt_and_wrong_salt_records() -> None:
     commit = r.encode_commit_record(9, r.CommitRecordPayload(5, 1, 0))
     assert list(r.find_commit_records(commit, 0, 8)) == []  # another segment's salt
     assert list(r.find_commit_records(b"\xff" * 16 + commit, 0, 9)) == []
@@ -138,7 +144,9 @@ def sectors_within(start: int, end: int) -> list[range]:
 
 
 @given(st.lists(st.tuples(st.integers(0, 700), st.binary(max_size=3))), st.integers(0, 40))
-def test_sparse_and_zero_sectors(runs: list[tuple[int, bytes]], start_unit: int) -> None:
+def test_sparse_and_zero_sector_counts_match_naive_count(
+    runs: list[tuple[int, bytes]], start_unit: int
+) -> None:
     start = start_unit * 32
     batch = b"".join(bytes(zeros) + tail for zeros, tail in runs)
     file = b"\xff" * start + batch + b"\xff" * 600
@@ -164,14 +172,14 @@ def raw(record_type: int, payload: bytes) -> r.WalRecord:
         (r.decode_commit_record, bytes(13)),
     ],
 )
-def test_a_payload_of_another_version_is_refused(
+def test_unrecognized_payload_raises_unknown_format_error(
     decode: Callable[[r.WalRecord], object], payload: bytes
 ) -> None:
     with pytest.raises(r.UnknownFormatError):
         decode(raw(1, payload))
 
 
-def test_sizes_are_bounded() -> None:
+def test_encoding_rejects_empty_and_oversized_payloads() -> None:
     with pytest.raises(ValueError, match="must be 1-"):
         r.encode_record(0, r.RecordType.BOOT, b"")
     with pytest.raises(ValueError, match="must be 1-"):

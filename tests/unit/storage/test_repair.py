@@ -1,4 +1,4 @@
-"""Scrubbing finds all damage, and a repair never forgets a term or how far the log went."""
+"""Tests for WAL repair, which must preserve the term and the old log end, and for scrubbing."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ PLACES = 1_200  # of about 3,300 bytes, at full scale
 
 
 def start(files: SimFileSystem, identity: NodeIdentity = IDENTITY) -> OpenedStorage:
-    """As a node does."""
+    """Open the storage as a node does, repairing it if it is corrupt."""
     with suppress(CorruptionError):
         return open_storage(
             files, DIRECTORY, CLUSTER, NODE, segment_bytes=SEGMENT_BYTES, repeats_hard_state=True
@@ -61,8 +61,8 @@ def written() -> tuple[SimFileSystem, OpenedStorage]:
     opened = start(files)
     write_identity(files, DIRECTORY, IDENTITY)
     opened.wal.append_and_sync([write(term=1, vote="n2")])
-    for each in ENTRIES[:5]:
-        opened.wal.append_and_sync([write(each)])
+    for log_entry in ENTRIES[:5]:
+        opened.wal.append_and_sync([write(log_entry)])
     opened.wal.append_and_sync([write(*STALE, term=2)])
     opened.wal.append_and_sync([write(*ENTRIES[5:7], term=3, vote="n3")])
     opened.wal.append_and_sync([write(ENTRIES[7])])
@@ -93,7 +93,7 @@ def places() -> list[tuple[Path, int]]:
 
 def damage(files: SimFileSystem, needle: bytes, suffix: str = ".log") -> SimFileSystem:
     path, data = next(
-        each for each in files.copy_durable_files().items() if each[0].suffix == suffix and needle in each[1]
+        file for file in files.copy_durable_files().items() if file[0].suffix == suffix and needle in file[1]
     )
     files.flip_bit_at(path, data.index(needle), 0)
     return files
@@ -108,29 +108,30 @@ def with_snapshot(index: int) -> SimFileSystem:
 
 def check_repaired(opened: OpenedStorage) -> None:
     log = opened.recovery.log
-    found = all_of(opened)
+    entries = all_of(opened)
     assert log.hard_state.current_term > TERM
     assert opened.wal.incarnation > 1
-    assert found in (ENTRIES[: len(found)], ENTRIES[:5] + STALE)
-    assert found == ENTRIES or (log.is_repairing and log.log_end_before_repair >= END)
+    assert entries in (ENTRIES[: len(entries)], ENTRIES[:5] + STALE)
+    assert entries == ENTRIES or (log.is_repairing and log.log_end_before_repair >= END)
 
 
-def test_any_flipped_bit_is_repaired_unless_it_may_hide_a_vote() -> None:
+def test_flipped_bit_is_repairable_except_in_last_header_or_last_batch() -> None:
+    """Corruption in those places may hide a vote."""
     last = max(intact())
     last_batch = intact()[last].index(b"<9@3>") // 32 * 32 - 64  # with the COMMIT before it
-    for path, at in places():
+    for path, offset in places():
         files = disk(intact())
-        files.flip_bit_at(path, at, at % 8)
+        files.flip_bit_at(path, offset, offset % 8)
         before = files.copy_durable_files()
         try:
             check_repaired(start(files))
         except UnrepairableLogError:
             assert path == last
-            assert at < 512 or at >= last_batch
+            assert offset < 512 or offset >= last_batch
             assert files.copy_durable_files() == before
 
 
-def test_a_lost_sector_or_segment_is_repaired() -> None:
+def test_lost_sector_or_missing_first_segment_is_repaired() -> None:
     first = min(intact())
     data = intact()[first]
     for at in range(0, len(data), 512):
@@ -140,13 +141,13 @@ def test_a_lost_sector_or_segment_is_repaired() -> None:
 
 
 @pytest.mark.parametrize("needle", [b"<1@1>", b"<3@1>", b"<4@1>"])
-def test_damage_that_a_snapshot_covers_needs_no_other_node(needle: bytes) -> None:
+def test_corrupt_entry_covered_by_snapshot_is_repaired_without_peers(needle: bytes) -> None:
     opened = start(damage(with_snapshot(4), needle), ALONE)
     assert all_of(opened) == ENTRIES
     assert not opened.recovery.log.is_repairing
 
 
-def test_a_node_without_other_voters_changes_nothing() -> None:
+def test_repair_without_other_voters_fails_and_changes_no_files() -> None:
     files = damage(disk(intact()), b"<3@1>")
     before = files.copy_durable_files()
     with pytest.raises(UnrepairableLogError, match="no other voter"):
@@ -154,18 +155,18 @@ def test_a_node_without_other_voters_changes_nothing() -> None:
     assert files.copy_durable_files() == before
 
 
-def test_an_older_copy_is_not_repaired() -> None:
+def test_log_older_than_identity_file_is_unrepairable() -> None:
     with pytest.raises(UnrepairableLogError, match="older copy"):
         start(damage(disk(intact()), b"<3@1>"), replace(IDENTITY, runs={2: "c" * 16}))
 
 
-def test_without_its_last_entry_a_log_may_have_had_any_of_its_term() -> None:
+def test_repair_with_corrupt_last_entry_assumes_maximal_log_end_and_bumps_term() -> None:
     log = start(damage(disk(intact()), b"<10@3>")).recovery.log
     assert log.log_end_before_repair > (TERM, 1 << 60)
     assert log.hard_state == HardState(Term(TERM + 1), None)
 
 
-def test_a_copy_of_the_log_in_a_value_is_not_taken_for_records() -> None:
+def test_repair_does_not_mistake_log_copy_in_value_for_records() -> None:
     files, opened = written()
     opened.wal.request_rotation(opened.wal.active_segment_path)
     opened.wal.append_and_sync([write(term=6)])
@@ -182,23 +183,23 @@ def test_a_copy_of_the_log_in_a_value_is_not_taken_for_records() -> None:
         start(disk(files.copy_durable_files()))
 
 
-def test_the_lost_end_lasts_until_the_log_reaches_it() -> None:
+def test_repairing_state_survives_restarts_until_log_reaches_original_end() -> None:
     files = damage(disk(intact()), b"<3@1>")
     opened = start(files)
-    for each in ENTRIES[2:]:
+    for log_entry in ENTRIES[2:]:
         assert start(disk(files.copy_durable_files())).recovery.log.is_repairing
         assert (
             start(damage(disk(files.copy_durable_files()), b"<2@1>")).recovery.log.log_end_before_repair
             >= END
         )
-        opened.wal.append_and_sync([write(each)])
+        opened.wal.append_and_sync([write(log_entry)])
     assert not start(disk(files.copy_durable_files())).recovery.log.is_repairing
     remove_quarantined_segments(files, DIRECTORY)
     assert all(name.endswith(".log") or name == MANIFEST_NAME for name in files.list_directory(DIRECTORY))
 
 
 @pytest.mark.parametrize("tear", TornWriteMode)
-def test_a_power_cut_at_any_step_of_a_repair(tear: TornWriteMode) -> None:
+def test_repair_interrupted_by_power_loss_completes_at_next_startup(tear: TornWriteMode) -> None:
     for covered, needle in ((2, b"<1@1>"), (2, b"<4@1>"), (0, b"<1@1>")):
         damaged = damage(with_snapshot(covered) if covered else disk(intact()), needle).copy_durable_files()
         for calls in range(100):
@@ -214,7 +215,7 @@ def test_a_power_cut_at_any_step_of_a_repair(tear: TornWriteMode) -> None:
             assert (all_of(opened) == ENTRIES) == (covered == 2 and needle == b"<1@1>")
 
 
-def test_verify_says_what_a_start_would_do() -> None:
+def test_verify_reports_whether_log_is_repairable_or_being_repaired() -> None:
     files = damage(disk(intact()), b"<3@1>")
     write_identity(files, DIRECTORY, ALONE)
     assert verify_data_dir(DIRECTORY, files)["repairable"] is None
@@ -232,24 +233,24 @@ def found_in(steps: Iterator[int | CorruptFileReport]) -> list[Path]:
     return [step.path for step in steps if isinstance(step, CorruptFileReport)]
 
 
-def test_scrubbing_finds_any_flipped_bit() -> None:
+def test_scrub_reports_flipped_bit_in_segment_snapshot_manifest_or_identity() -> None:
     files, opened = written()
     take(opened.snapshots, position(2), ENTRIES[:2])
     (snapshot,) = opened.snapshots.list_paths()
     identity = DIRECTORY / "IDENTITY"
-    for path, at in [
+    for path, offset in [
         *places(),
         (snapshot, 550),
         (DIRECTORY / MANIFEST_NAME, 30),
         (identity, files.read(identity).index(b"aaaa")),
     ]:
-        files.flip_bit_at(path, at, at % 8)
+        files.flip_bit_at(path, offset, offset % 8)
         assert found_in(scrub(files, opened.snapshots, opened.wal.synced_path_and_offset)) == [path]
-        files.flip_bit_at(path, at, at % 8)
+        files.flip_bit_at(path, offset, offset % 8)
     assert found_in(scrub(files, opened.snapshots, opened.wal.synced_path_and_offset)) == []
 
 
-def test_scrubbing_finds_lost_batches_and_unreadable_files() -> None:
+def test_scrub_reports_zeroed_batches_and_unreadable_segments() -> None:
     for path, data in intact().items():
         files, opened = written()
         files.put_durable_file(path, data[:-128] + bytes(128))
@@ -261,22 +262,22 @@ def test_scrubbing_finds_lost_batches_and_unreadable_files() -> None:
     assert found_in(steps) == [min(intact())]
 
 
-def test_scrubbing_reads_only_the_durable_part_of_the_last_segment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scrub_does_not_read_active_segment_in_full(monkeypatch: pytest.MonkeyPatch) -> None:
     files, opened = written()
     read = files.read
-    whole = []
+    fully_read = []
 
     def recording(path: Path) -> bytes:
-        whole.append(path)
+        fully_read.append(path)
         return read(path)
 
     monkeypatch.setattr(files, "read", recording)
     assert found_in(scrub(files, opened.snapshots, opened.wal.synced_path_and_offset)) == []
-    assert whole
-    assert opened.wal.synced_path_and_offset[0] not in whole
+    assert fully_read
+    assert opened.wal.synced_path_and_offset[0] not in fully_read
 
 
-def test_scrubbing_ignores_what_is_written_or_removed_meanwhile() -> None:
+def test_scrub_ignores_concurrent_append_and_compaction() -> None:
     files, opened = written()
     steps = scrub(files, opened.snapshots, opened.wal.synced_path_and_offset)
     next(steps)
@@ -285,13 +286,13 @@ def test_scrubbing_ignores_what_is_written_or_removed_meanwhile() -> None:
     assert found_in(steps) == []
 
 
-def test_a_repair_without_space_changes_nothing_and_succeeds_later() -> None:
+def test_repair_on_full_disk_changes_nothing_and_succeeds_once_space_is_freed() -> None:
     files = damage(disk(intact()), b"<9@3>")
     before = files.copy_durable_files()
     files.fill_disk(700)
-    with pytest.raises(FatalNodeError, match="more disk space") as refusal:
+    with pytest.raises(FatalNodeError, match="more disk space") as raised:
         start(files)
-    assert refusal.value.exit_code == 73
+    assert raised.value.exit_code == 73
     assert files.copy_durable_files() == before
     files.restore_free_space()
     assert all_of(start(files)) == ENTRIES[:8]

@@ -1,4 +1,4 @@
-"""Snapshot files: what is written is read, whole or not at all, whatever the disk does."""
+"""Tests for snapshot files: round trips, atomic creation, corruption detection and pruning."""
 
 from __future__ import annotations
 
@@ -40,100 +40,99 @@ def snapshots(files: SimFileSystem | OsFileSystem, directory: Path = DIRECTORY) 
     return SnapshotStore(files, directory, OWNER)
 
 
-def taken(found: SnapshotStore, meta: SnapshotMeta = META, chunks: list[bytes] = CHUNKS) -> Path:
-    writer = found.create_writer(meta, EXTRA)
+def taken(store: SnapshotStore, meta: SnapshotMeta = META, chunks: list[bytes] = CHUNKS) -> Path:
+    writer = store.create_writer(meta, EXTRA)
     for chunk in chunks:
         writer.append(chunk)
     return writer.finish()
 
 
-def content(found: SnapshotStore, meta: SnapshotMeta = META) -> tuple[SnapshotMeta, bytes, list[bytes]]:
-    with found.open(meta) as reader:
+def content(store: SnapshotStore, meta: SnapshotMeta = META) -> tuple[SnapshotMeta, bytes, list[bytes]]:
+    with store.open(meta) as reader:
         return reader.meta, reader.extra, list(reader)
 
 
 @pytest.mark.parametrize("chunks", [[], CHUNKS, [bytes(SYNC_INTERVAL_BYTES + 1)] * 2])
-def test_what_was_written_is_read(chunks: list[bytes]) -> None:
+def test_finished_snapshot_reads_back_unchanged_after_power_loss(chunks: list[bytes]) -> None:
     files = SimFileSystem(Random(1))
     path = taken(snapshots(files), chunks=chunks)
     assert path.name == "snapshot-00000000000000000007-00000000000000000003.snap"
     files.lose_power(TornWriteMode.LOST)
-    found = snapshots(files)
-    assert content(found) == (META, EXTRA, chunks)
-    assert found.list_metadata() == [META]
-    found.verify(META)
+    store = snapshots(files)
+    assert content(store) == (META, EXTRA, chunks)
+    assert store.list_metadata() == [META]
+    store.verify(META)
 
 
-def test_on_the_real_file_system(tmp_path: Path) -> None:
-    found = snapshots(OsFileSystem(), tmp_path)
+def test_snapshots_are_written_read_and_pruned_on_real_file_system(tmp_path: Path) -> None:
+    store = snapshots(OsFileSystem(), tmp_path)
     for index in range(1, 4):
-        taken(found, position(index), [bytes([index]) * 3_000_000] * 4)
-    assert found.list_metadata() == [position(3), position(2), position(1)]
-    assert content(found, position(2)) == (position(2), EXTRA, [bytes([2]) * 3_000_000] * 4)
-    assert found.remove_all_but_newest(2) == 1
-    abandoned = found.create_writer(position(4), b"")
+        taken(store, position(index), [bytes([index]) * 3_000_000] * 4)
+    assert store.list_metadata() == [position(3), position(2), position(1)]
+    assert content(store, position(2)) == (position(2), EXTRA, [bytes([2]) * 3_000_000] * 4)
+    assert store.remove_all_but_newest(2) == 1
+    abandoned = store.create_writer(position(4), b"")
     abandoned.append(b"x")
-    assert found.remove_temporary_files() == 1
+    assert store.remove_temporary_files() == 1
     abandoned.abort()
     assert sorted(path.name for path in tmp_path.iterdir()) == sorted(
-        path.name for path in found.list_paths()
+        path.name for path in store.list_paths()
     )
-    assert found.list_metadata() == [position(3), position(2)]
+    assert store.list_metadata() == [position(3), position(2)]
 
 
-def test_metas_are_by_index_and_then_by_term() -> None:
-    found = snapshots(SimFileSystem(Random(1)))
+def test_snapshots_are_listed_by_descending_index_then_term() -> None:
+    store = snapshots(SimFileSystem(Random(1)))
     metas = [position(index, term) for index, term in [(100, 2), (9, 30), (9, 4)]]
     for meta in reversed(metas):
-        taken(found, meta)
-    assert found.list_metadata() == metas
+        taken(store, meta)
+    assert store.list_metadata() == metas
     with pytest.raises(FatalNodeError, match="reading a snapshot failed: No such file"):
-        found.open(position(9, 5))
+        store.open(position(9, 5))
 
 
-def test_every_cut_is_refused() -> None:
+def test_snapshot_with_missing_or_trailing_bytes_is_rejected() -> None:
     files = SimFileSystem(Random(1))
-    found = snapshots(files)
-    path = taken(found)
+    store = snapshots(files)
+    path = taken(store)
     data = files.read(path)
     for cut in range(len(data)):
         files.put_durable_file(path, data[:cut])
-        with pytest.raises(CorruptSnapshotError) as refused:
-            found.verify(META)
-        assert refused.value.exit_code == 65
-        assert re.match(rf"{path}: damaged at byte \d+: the file ends ", str(refused.value))
-        assert refused.value.offset <= cut
+        with pytest.raises(CorruptSnapshotError) as raised:
+            store.verify(META)
+        assert raised.value.exit_code == 65
+        assert re.match(rf"{path}: damaged at byte \d+: the file ends ", str(raised.value))
+        assert raised.value.offset <= cut
     for more in (b"\0", data):
         files.put_durable_file(path, data + more)
         with pytest.raises(CorruptSnapshotError, match="continues after its end"):
-            found.verify(META)
+            store.verify(META)
     files.put_durable_file(path, data)
-    assert content(found) == (META, EXTRA, CHUNKS)
+    assert content(store) == (META, EXTRA, CHUNKS)
 
 
-def test_every_flipped_byte_is_refused() -> None:
-    """... and what was read before it is what was written."""
+def test_any_corrupt_byte_raises_before_wrong_chunk_is_returned() -> None:
     files = SimFileSystem(Random(1))
-    found = snapshots(files)
-    path = taken(found)
+    store = snapshots(files)
+    path = taken(store)
     data = files.read(path)
     for at in range(len(data)):
         for byte in {data[at] ^ 1, data[at] ^ 0x80, 0, 255} - {data[at]}:
             files.put_durable_file(path, data[:at] + bytes((byte,)) + data[at + 1 :])
             read: list[bytes] = []
-            with pytest.raises(CorruptSnapshotError) as refused, found.open(META) as reader:
+            with pytest.raises(CorruptSnapshotError) as raised, store.open(META) as reader:
                 read.extend(reader)
             assert read == CHUNKS[: len(read)]
-            assert refused.value.offset <= at
-            assert found.list_metadata() in ([], [META])
+            assert raised.value.offset <= at
+            assert store.list_metadata() in ([], [META])
 
 
-def test_records_that_are_moved_repeated_or_left_out_are_refused() -> None:
-    """Each is sound by itself: only the chain of checksums tells."""
+def test_reordered_duplicated_or_missing_chunk_records_are_rejected() -> None:
+    """Each record is intact, so only the checksum chain can detect this."""
     files = SimFileSystem(Random(1))
-    found = snapshots(files)
+    store = snapshots(files)
     same = [b"a" * 20, b"b" * 20, b"b" * 20]
-    path = taken(found, chunks=same)
+    path = taken(store, chunks=same)
     data = files.read(path)
     begin = 512 + 12 + len(EXTRA)
     size = 32
@@ -144,11 +143,11 @@ def test_records_that_are_moved_repeated_or_left_out_are_refused() -> None:
     for parts in ([two, one, three], [one, three, two], [one, two, two], [one, two], [one, three], []):
         files.put_durable_file(path, b"".join((head, *parts, end)))
         with pytest.raises(CorruptSnapshotError, match="doesn't match its checksum"):
-            found.verify(META)
+            store.verify(META)
 
 
 def encoded(data: bytes, *records: tuple[int, bytes]) -> bytes:
-    """``data`` with more records, chained as they should be."""
+    """Return ``data`` followed by ``records``, with a valid checksum chain."""
     chain = google_crc32c.value(data[:508]) if len(data) == 512 else struct.unpack_from("<I", data, 520)[0]
     for kind, payload in records:
         head = struct.pack("<II", len(payload), kind)
@@ -157,10 +156,10 @@ def encoded(data: bytes, *records: tuple[int, bytes]) -> bytes:
     return data
 
 
-def test_sound_records_that_make_no_sense_are_refused() -> None:
+def test_inconsistent_records_with_valid_checksums_are_rejected() -> None:
     files = SimFileSystem(Random(1))
-    found = snapshots(files)
-    path = taken(found, chunks=[])
+    store = snapshots(files)
+    path = taken(store, chunks=[])
     data = files.read(path)
     begun = data[: 512 + 12 + len(EXTRA)]
     for content_, message, exit_code in [
@@ -182,11 +181,11 @@ def test_sound_records_that_make_no_sense_are_refused() -> None:
     ]:
         files.put_durable_file(path, content_)
         if message is None:
-            found.verify(META)
+            store.verify(META)
             continue
-        with pytest.raises(FatalNodeError, match=re.escape(message)) as refused:
-            found.verify(META)
-        assert refused.value.exit_code == exit_code
+        with pytest.raises(FatalNodeError, match=re.escape(message)) as raised:
+            store.verify(META)
+        assert raised.value.exit_code == exit_code
 
 
 @pytest.mark.parametrize(
@@ -200,18 +199,20 @@ def test_sound_records_that_make_no_sense_are_refused() -> None:
         (46, b"2", "belongs to node 'n2', but this is node 'n1'", 78),
     ],
 )
-def test_a_header_that_is_whole_and_wrong(at: int, new: bytes, message: str, exit_code: int) -> None:
+def test_header_with_wrong_version_magic_file_name_or_owner_is_rejected(
+    at: int, new: bytes, message: str, exit_code: int
+) -> None:
     files = SimFileSystem(Random(1))
     path = taken(snapshots(files))
     data = files.read(path)
     header = data[:at] + new + data[at + len(new) : 508]
     files.put_durable_file(path, header + google_crc32c.value(header).to_bytes(4, "little") + data[512:])
-    with pytest.raises(FatalNodeError, match=message) as refused:
+    with pytest.raises(FatalNodeError, match=message) as raised:
         snapshots(files).verify(META)
-    assert refused.value.exit_code == exit_code
+    assert raised.value.exit_code == exit_code
 
 
-def test_anybody_may_look() -> None:
+def test_store_without_owner_can_read_but_not_write_snapshots() -> None:
     files = SimFileSystem(Random(1))
     path = taken(snapshots(files))
     with SnapshotStore(files, path.parent, None).open_path(path) as reader:
@@ -221,7 +222,7 @@ def test_anybody_may_look() -> None:
 
 
 def calls_to_take_one(before: list[SnapshotMeta]) -> int:
-    """How many calls of ``FileSystem`` that change anything a snapshot takes."""
+    """Count the mutating ``FileSystem`` calls needed to write a snapshot."""
     files = SimFileSystem(Random(1))
     for meta in before:
         taken(snapshots(files), meta)
@@ -232,7 +233,7 @@ def calls_to_take_one(before: list[SnapshotMeta]) -> int:
 
 @pytest.mark.parametrize("tear", list(TornWriteMode))
 @pytest.mark.parametrize("before", spread([[], [position(4)], [META]], 3), ids=["first", "second", "again"])
-def test_a_crash_at_every_call_leaves_it_whole_or_not_there(
+def test_power_loss_while_writing_leaves_snapshot_complete_or_absent(
     before: list[SnapshotMeta], tear: TornWriteMode
 ) -> None:
     needed = calls_to_take_one(before)
@@ -246,24 +247,24 @@ def test_a_crash_at_every_call_leaves_it_whole_or_not_there(
         with pytest.raises(PowerCut) if calls < needed else nullcontext():
             taken(snapshots(files), chunks=LARGE)
         files.lose_power(tear)
-        found = snapshots(files)
-        assert set(before) <= set(found.list_metadata()) <= {*before, META}
-        for meta in found.list_metadata():
-            chunks = content(found, meta)[2]
+        store = snapshots(files)
+        assert set(before) <= set(store.list_metadata()) <= {*before, META}
+        for meta in store.list_metadata():
+            chunks = content(store, meta)[2]
             assert chunks == LARGE if meta not in before else chunks in ([b"before"], LARGE)
-        assert calls < needed or content(found)[2] == LARGE
-        found.remove_temporary_files()
-        assert len(files.list_directory(DIRECTORY)) == len(found.list_metadata())
-        taken(found)
-        assert content(found) == (META, EXTRA, CHUNKS)
+        assert calls < needed or content(store)[2] == LARGE
+        store.remove_temporary_files()
+        assert len(files.list_directory(DIRECTORY)) == len(store.list_metadata())
+        taken(store)
+        assert content(store) == (META, EXTRA, CHUNKS)
 
 
 @pytest.mark.parametrize("nth", range(len(CHUNKS)))
-def test_a_failing_write_ends_it_and_leaves_nothing(nth: int) -> None:
+def test_failed_write_makes_writer_unusable_and_abort_leaves_no_file(nth: int) -> None:
     files = SimFileSystem(Random(1))
-    found = snapshots(files)
-    taken(found, position(4))
-    writer = found.create_writer(META, EXTRA)
+    store = snapshots(files)
+    taken(store, position(4))
+    writer = store.create_writer(META, EXTRA)
     for chunk in CHUNKS[:nth]:
         writer.append(chunk)
     files.writes_to_fail = 1
@@ -278,11 +279,11 @@ def test_a_failing_write_ends_it_and_leaves_nothing(nth: int) -> None:
         writer.finish()
     writer.abort()
     writer.abort()
-    assert files.list_directory(DIRECTORY) == [path.name for path in found.list_paths()]
-    assert found.list_metadata() == [position(4)]
+    assert files.list_directory(DIRECTORY) == [path.name for path in store.list_paths()]
+    assert store.list_metadata() == [position(4)]
 
 
-def test_one_that_can_t_be_begun_leaves_nothing() -> None:
+def test_creating_writer_on_full_disk_fails_and_leaves_no_file() -> None:
     files = FaultyFiles()
     files.is_full = True
     with pytest.raises(FatalNodeError, match="writing a snapshot failed: No space left on device"):
@@ -290,78 +291,78 @@ def test_one_that_can_t_be_begun_leaves_nothing() -> None:
     assert files.list_directory(DIRECTORY) == []
 
 
-def test_a_failing_sync_ends_it_and_is_not_repeated() -> None:
+def test_failed_sync_raises_and_publishes_no_snapshot() -> None:
     files = SimFileSystem(Random(1))
-    found = snapshots(files)
+    store = snapshots(files)
     for chunks in ([b"small"], [bytes(SYNC_INTERVAL_BYTES)]):
         files.syncs_to_fail = 1
         with pytest.raises(FatalNodeError, match="writing a snapshot failed: Input/output error"):
-            taken(found, chunks=chunks)
-        assert (files.syncs_to_fail, found.list_metadata()) == (0, [])
+            taken(store, chunks=chunks)
+        assert (files.syncs_to_fail, store.list_metadata()) == (0, [])
 
 
-def test_an_aborted_snapshot_leaves_nothing_and_a_finished_one_stays() -> None:
+def test_abort_removes_unfinished_snapshot_but_keeps_finished_snapshot() -> None:
     files = SimFileSystem(Random(1))
-    found = snapshots(files)
-    writer = found.create_writer(META, EXTRA)
+    store = snapshots(files)
+    writer = store.create_writer(META, EXTRA)
     writer.append(b"one")
     writer.abort()
     assert files.list_directory(DIRECTORY) == []
-    writer = found.create_writer(META, EXTRA)
+    writer = store.create_writer(META, EXTRA)
     assert writer.size_bytes == 512 + 12 + len(EXTRA)
     writer.finish()
     writer.abort()
-    assert found.list_metadata() == [META]
+    assert store.list_metadata() == [META]
     with pytest.raises(ValueError, match="is finished"):
         writer.append(b"more")
 
 
-def test_two_of_one_position_don_t_meet_in_one_file() -> None:
-    found = snapshots(SimFileSystem(Random(1)))
-    one = found.create_writer(META, b"1")
-    two = found.create_writer(META, b"2")
+def test_concurrent_writers_for_same_position_do_not_mix_data() -> None:
+    store = snapshots(SimFileSystem(Random(1)))
+    one = store.create_writer(META, b"1")
+    two = store.create_writer(META, b"2")
     one.append(b"one")
     two.append(b"two")
     two.finish()
-    assert content(found) == (META, b"2", [b"two"])
+    assert content(store) == (META, b"2", [b"two"])
     one.finish()
-    assert content(found) == (META, b"1", [b"one"])
+    assert content(store) == (META, b"1", [b"one"])
 
 
-def test_a_chunk_too_large_is_refused_before_it_is_written() -> None:
+def test_appending_oversized_chunk_raises_value_error() -> None:
     files = SimFileSystem(Random(1))
     writer = snapshots(files).create_writer(META, EXTRA)
     with pytest.raises(ValueError, match="a chunk has at most"):
         writer.append(bytes(MAX_CHUNK_BYTES + 1))
 
 
-def test_one_that_was_set_aside_stays_so() -> None:
+def test_snapshot_quarantine_survives_power_loss() -> None:
     files = SimFileSystem(Random(1))
-    found = snapshots(files)
-    aside = found.quarantine(taken(found))
+    store = snapshots(files)
+    quarantined = store.quarantine(taken(store))
     files.lose_power(TornWriteMode.LOST)
-    assert (found.list_paths(), files.list_directory(DIRECTORY)) == ([], [aside.name])
+    assert (store.list_paths(), files.list_directory(DIRECTORY)) == ([], [quarantined.name])
 
 
-def test_the_newest_are_kept_and_what_isn_t_ours_too() -> None:
+def test_pruning_keeps_newest_snapshots_and_unrelated_files() -> None:
     files = SimFileSystem(Random(1))
-    found = snapshots(files)
+    store = snapshots(files)
     files.put_durable_file(DIRECTORY / "snapshot-notes.snap", b"not ours")
     for index in range(1, 6):
-        taken(found, position(index))
-    found.quarantine(found.list_paths()[0])
-    found.quarantine(found.list_paths()[3])
-    assert found.remove_all_but_newest(4) == 0, "there are three"
-    assert found.remove_all_but_newest(2) == 2
+        taken(store, position(index))
+    store.quarantine(store.list_paths()[0])
+    store.quarantine(store.list_paths()[3])
+    assert store.remove_all_but_newest(4) == 0, "there are three"
+    assert store.remove_all_but_newest(2) == 2
     files.lose_power(TornWriteMode.LOST)
-    assert found.list_metadata() == [position(4), position(3)]
+    assert store.list_metadata() == [position(4), position(3)]
     assert [name[-30:] for name in files.list_directory(DIRECTORY)][2:] == [
         "0000000000000000001.snap.damaged"[-30:], "snapshot-notes.snap"
     ]  # fmt: skip
     assert any(name.startswith("snapshot-00000000000000000005") for name in files.list_directory(DIRECTORY))
 
 
-def test_a_read_that_fails_is_not_damage() -> None:
+def test_read_error_is_reported_as_disk_failure_not_corruption() -> None:
     files = SimFileSystem(Random(1))
     taken(snapshots(files))
     with snapshots(files).open(META) as reader:
@@ -372,14 +373,14 @@ def test_a_read_that_fails_is_not_damage() -> None:
     assert not isinstance(failed.value, CorruptSnapshotError)
 
 
-def test_another_node_s_snapshot_is_refused() -> None:
+def test_snapshot_of_another_node_is_rejected() -> None:
     files = SimFileSystem(Random(1))
     taken(snapshots(files))
     with pytest.raises(FatalNodeError, match="belongs to node 'n1', but this is node 'n2'"):
         SnapshotStore(files, DIRECTORY, OwningNode(CLUSTER, NodeId("n2"))).open(META)
 
 
-def test_a_stream_is_the_file_byte_for_byte() -> None:
+def test_encoder_stream_is_byte_identical_to_snapshot_file() -> None:
     files = SimFileSystem(Random(1))
     encoder = SnapshotEncoder(OWNER, META)
     stream = b"".join(
@@ -388,7 +389,7 @@ def test_a_stream_is_the_file_byte_for_byte() -> None:
     assert stream == files.read(taken(snapshots(files)))
 
 
-def test_a_file_of_any_name_can_be_read() -> None:
+def test_renamed_snapshot_is_accepted_by_reader_but_rejected_by_store() -> None:
     files = SimFileSystem(Random(1))
     path = Path("any-name")
     files.put_durable_file(path, files.read(taken(snapshots(files))))
@@ -399,7 +400,7 @@ def test_a_file_of_any_name_can_be_read() -> None:
 
 
 @pytest.mark.parametrize(("at", "value"), [(44, 65), (45, 0xFF), (44, 0)])
-def test_a_header_without_a_name_is_damaged(at: int, value: int) -> None:
+def test_header_with_invalid_node_id_is_rejected_as_corrupt(at: int, value: int) -> None:
     files = SimFileSystem(Random(1))
     path = taken(snapshots(files))
     data = bytearray(files.read(path))

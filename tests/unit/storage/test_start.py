@@ -1,4 +1,4 @@
-"""Which snapshot and log a start takes together, and what it refuses."""
+"""Tests for storage startup: choosing a snapshot, joining it to the log, and rejecting gaps."""
 
 from __future__ import annotations
 
@@ -28,13 +28,16 @@ def large(index: int) -> Entry:
 
 
 def node(last: int, *snapshots: int, drop: int = 0) -> SimFileSystem:
-    """Entries 1 to ``last``, a segment each, snapshots, and what was dropped. Its process has ended."""
+    """Return a stopped node's files, with entries 1 to ``last`` (a segment each) and ``snapshots``.
+
+    The log is compacted through index ``drop``.
+    """
     files = SimFileSystem(Random(1))
     opened = start(files)
     entries = [large(index) for index in range(1, last + 1)]
     opened.wal.append_and_sync([write(term=1)])
-    for one in entries:
-        opened.wal.append_and_sync([write(one)])
+    for log_entry in entries:
+        opened.wal.append_and_sync([write(log_entry)])
     for index in snapshots:
         take(opened.snapshots, position(index), entries[:index])
     opened.wal.compact_through(Index(drop))
@@ -47,11 +50,11 @@ def snapshots_in(files: SimFileSystem) -> SnapshotStore:
 
 
 def indexes(opened: OpenedStorage) -> list[int]:
-    return [each.index for each in all_of(opened)]
+    return [log_entry.index for log_entry in all_of(opened)]
 
 
-def names(files: SimFileSystem, begin: str = "") -> list[str]:
-    return [name for name in files.list_directory(DIRECTORY) if name.startswith(begin)]
+def names(files: SimFileSystem, prefix: str = "") -> list[str]:
+    return [name for name in files.list_directory(DIRECTORY) if name.startswith(prefix)]
 
 
 def newest(files: SimFileSystem) -> Path:
@@ -63,12 +66,12 @@ def contents(files: SimFileSystem) -> dict[str, bytes]:
 
 
 def refusal(files: SimFileSystem) -> FatalNodeError:
-    """... which changes nothing."""
+    """Return the startup error, and assert that no file has changed."""
     before = contents(files)
-    with pytest.raises(FatalNodeError) as refused:
+    with pytest.raises(FatalNodeError) as raised:
         start(files)
     assert contents(files) == before
-    return refused.value
+    return raised.value
 
 
 @pytest.mark.parametrize(
@@ -82,7 +85,7 @@ def refusal(files: SimFileSystem) -> FatalNodeError:
         ((3, 6), 6, 6, 5),
     ],
 )
-def test_the_newest_snapshot_and_the_log_after_it(
+def test_startup_loads_newest_snapshot_and_following_log_entries(
     snapshots: tuple[int, ...], drop: int, used: int | None, boundary: int
 ) -> None:
     files = node(6, *snapshots, drop=drop)
@@ -94,7 +97,7 @@ def test_the_newest_snapshot_and_the_log_after_it(
         assert opened.quarantine_reasons == ()
 
 
-def test_a_new_directory() -> None:
+def test_new_directory_starts_with_no_snapshot_and_empty_log() -> None:
     opened = start(SimFileSystem(Random(1)))
     assert (opened.snapshot, opened.recovery.log, opened.wal.incarnation) == (None, RecoveredLog(), 1)
 
@@ -105,21 +108,21 @@ def cut_and_flipped(data: bytes) -> Iterator[bytes]:
 
 
 @pytest.mark.deep
-def test_every_cut_and_every_flipped_byte_of_the_newest_is_passed_over() -> None:
-    sound = node(4, 2, 3, drop=2)
-    path = newest(sound)
-    for content in cut_and_flipped(sound.read(path)):
-        files = deepcopy(sound)
+def test_corrupt_newest_snapshot_is_quarantined_and_older_snapshot_is_used() -> None:
+    intact = node(4, 2, 3, drop=2)
+    path = newest(intact)
+    for content in cut_and_flipped(intact.read(path)):
+        files = deepcopy(intact)
         files.put_durable_file(path, content)
         opened = start(files)
         assert (opened.snapshot, indexes(opened)) == (position(2), [1, 2, 3, 4])
-        (aside,) = opened.quarantine_reasons
-        assert aside.startswith(f"{path}: byte ")
+        (reason,) = opened.quarantine_reasons
+        assert reason.startswith(f"{path}: byte ")
         assert files.read(path.with_name(path.name + ".damaged")) == content
 
 
 @pytest.mark.deep
-def test_every_cut_and_every_flipped_byte_is_refused_where_the_older_one_does_not_join() -> None:
+def test_corrupt_snapshot_fails_startup_if_older_snapshot_does_not_reach_log() -> None:
     files = node(4, 2, 3, drop=3)
     path = newest(files)
     data = files.read(path)
@@ -136,7 +139,7 @@ def test_every_cut_and_every_flipped_byte_is_refused_where_the_older_one_does_no
     assert indexes(start(files)) == [1, 2, 3, 4]
 
 
-def test_a_whole_log_needs_no_snapshot() -> None:
+def test_uncompacted_log_starts_even_if_its_only_snapshot_is_corrupt() -> None:
     files = node(4, 3)
     files.put_durable_file(newest(files), b"nothing")
     opened = start(files)
@@ -145,7 +148,7 @@ def test_a_whole_log_needs_no_snapshot() -> None:
     assert start(files).quarantine_reasons == ()
 
 
-def test_a_log_that_begins_later_needs_one() -> None:
+def test_compacted_log_without_covering_snapshot_is_rejected() -> None:
     files = node(4, 3, drop=3)
     files.unlink(newest(files))
     error = refusal(files)
@@ -158,7 +161,7 @@ def test_a_log_that_begins_later_needs_one() -> None:
     assert "and the previous snapshot ends at 2@1" in str(refusal(files))
 
 
-def test_a_snapshot_without_its_log_is_refused() -> None:
+def test_snapshot_without_log_segments_is_rejected() -> None:
     files = node(4, 3, drop=3)
     for name in names(files, "wal-"):
         files.unlink(DIRECTORY / name)
@@ -169,7 +172,7 @@ def test_a_snapshot_without_its_log_is_refused() -> None:
     assert "the log of this snapshot is missing, and with it the node's votes" in str(error)
 
 
-def test_a_newer_version_s_snapshot_is_not_passed_over() -> None:
+def test_snapshot_in_newer_format_fails_startup_instead_of_being_skipped() -> None:
     files = node(4, 2, 3)
     path = newest(files)
     data = bytearray(files.read(path))
@@ -179,7 +182,7 @@ def test_a_newer_version_s_snapshot_is_not_passed_over() -> None:
     assert refusal(files).exit_code == 78
 
 
-def test_another_node_s_snapshot_is_refused() -> None:
+def test_startup_rejects_snapshot_of_another_node() -> None:
     files = node(4, 3)
     for name in names(files, "wal-"):
         files.unlink(DIRECTORY / name)
@@ -189,7 +192,7 @@ def test_another_node_s_snapshot_is_refused() -> None:
         open_storage(files, DIRECTORY, CLUSTER, NodeId("n2"))
 
 
-def test_temporary_files_go_but_only_after_all_is_sound() -> None:
+def test_temporary_snapshot_is_removed_only_by_successful_startup() -> None:
     files = node(4, 3, drop=3)
     path = newest(files)
     temporary = path.with_name(path.name + ".1.tmp")
@@ -205,30 +208,32 @@ def test_temporary_files_go_but_only_after_all_is_sound() -> None:
 @pytest.mark.parametrize(
     ("last", "at", "expected"),
     [
-        (2, position(5), [1, 2, 3, 4, 5]),  # the log ends before it
-        (4, position(4), [1, 2, 3, 4]),  # it is there, and was before
-        (4, position(3, 2), [1, 2, 3]),  # another entry is there, so what follows was never committed
+        (2, position(5), [1, 2, 3, 4, 5]),  # the log ends before the snapshot
+        (4, position(4), [1, 2, 3, 4]),  # the log contains the snapshot's last entry
+        (4, position(3, 2), [1, 2, 3]),  # conflicting entry, so later entries were never committed
         (4, position(4, 2), [1, 2, 3, 4]),
     ],
 )
-def test_a_snapshot_that_is_ahead_of_the_log(last: int, at: SnapshotMeta, expected: list[int]) -> None:
+def test_log_continues_from_snapshot_even_if_shorter_or_conflicting(
+    last: int, at: SnapshotMeta, expected: list[int]
+) -> None:
     files = node(last)
     machine = [large(index) for index in range(1, at.index + 1)]
     if at.term > 1:
         machine[-1] = entry(at.index, term=at.term)
     take(snapshots_in(files), at, machine)
-    for life in range(3):
+    for restart in range(3):
         opened = start(files)
         state = opened.recovery.log
         assert (opened.snapshot, indexes(opened)) == (at, expected)
         assert state.hard_state == HardState(at.term, None)
-        assert opened.wal.incarnation == life + 2
+        assert opened.wal.incarnation == restart + 2
         opened.wal.append_and_sync([write(entry(expected[-1] + 1, term=at.term))])
         expected = [*expected, expected[-1] + 1]
         files.lose_power(TornWriteMode.LOST)
 
 
-def test_a_vote_of_a_later_term_than_the_snapshot_s_stays() -> None:
+def test_startup_keeps_vote_from_term_later_than_snapshot() -> None:
     files = node(2)
     wal = open_wal(files)[0]
     wal.append_and_sync([write(term=9, vote="n3")])
@@ -252,7 +257,7 @@ def snapshot_and_drop(opened: OpenedStorage) -> None:
 @pytest.mark.parametrize(
     ("work", "after"), [(install, [1, 2, 3, 4, 5, 6]), (snapshot_and_drop, [1, 2, 3, 4])]
 )
-def test_a_crash_at_every_call(
+def test_crash_during_snapshot_install_or_compaction_leaves_old_or_new_state(
     work: Callable[[OpenedStorage], None], after: list[int], tear: TornWriteMode
 ) -> None:
     calls = 0
@@ -268,18 +273,18 @@ def test_a_crash_at_every_call(
         except PowerCut:
             calls += 1
         files.lose_power(tear)
-        again = start(files)
-        found = indexes(again)
-        assert found == after or (not is_done and found == [1, 2, 3, 4])
+        reopened = start(files)
+        recovered = indexes(reopened)
+        assert recovered == after or (not is_done and recovered == [1, 2, 3, 4])
         if work is install:
-            assert [e.term for e in all_of(again)] == [1 if found[-1] == 4 else 2] * found[-1]
-        again.wal.append_and_sync([write(entry(found[-1] + 1, term=2))])
+            assert [e.term for e in all_of(reopened)] == [1 if recovered[-1] == 4 else 2] * recovered[-1]
+        reopened.wal.append_and_sync([write(entry(recovered[-1] + 1, term=2))])
         files.lose_power(tear)
-        assert indexes(start(files)) == [*found, found[-1] + 1]
+        assert indexes(start(files)) == [*recovered, recovered[-1] + 1]
     assert calls > 8
 
 
-def test_an_installed_snapshot_that_is_gone_or_damaged_is_refused() -> None:
+def test_startup_fails_if_installed_snapshot_is_missing_or_corrupt() -> None:
     files = node(4, 2)
     install(start(files))
     path = newest(files)
@@ -297,14 +302,14 @@ def test_an_installed_snapshot_that_is_gone_or_damaged_is_refused() -> None:
 
 @pytest.mark.parametrize("calls", range(12))
 @pytest.mark.parametrize("tear", list(TornWriteMode))
-def test_a_crash_at_every_call_of_a_start(calls: int, tear: TornWriteMode) -> None:
-    """... that has a damaged snapshot to set aside, one ahead of the log, and a half-written one."""
+def test_startup_interrupted_by_power_loss_succeeds_on_next_attempt(calls: int, tear: TornWriteMode) -> None:
+    """The directory has a corrupt snapshot, a snapshot ahead of the log, and a partial snapshot."""
     files = node(2, 1)
-    found = snapshots_in(files)
-    take(found, position(5), [entry(n) for n in range(1, 6)])
-    take(found, position(7), [])
+    store = snapshots_in(files)
+    take(store, position(5), [entry(n) for n in range(1, 6)])
+    take(store, position(7), [])
     files.put_durable_file(newest(files), b"damaged")
-    found.create_writer(position(8), b"").append(b"half")
+    store.create_writer(position(8), b"").append(b"half")
     files.random.seed(calls)
     files.calls_until_power_cut = calls
     with suppress(PowerCut):

@@ -1,8 +1,7 @@
-"""Log and snapshots against the plainest model of them: entries, overwrites, snapshots, segments that go,
-snapshots installed, crashes at any call, damage.
+"""Model test for the log and snapshots under overwrites, compaction, installs, crashes and corruption.
 
-What must hold after every start: snapshot and log together are every acknowledged entry from the first one
-on, in order; of what was under way, all or nothing.
+After every startup, the snapshot and the log together must contain every acknowledged entry, in order. An
+in-flight write must be either complete or absent.
 """
 
 from __future__ import annotations
@@ -35,31 +34,31 @@ class StorageModel(RuleBasedStateMachine):
         self.files = SimFileSystem(Random(seed))
         self.segment_bytes = segment_bytes
         self.hard_state = NO_HARD_STATE
-        self.entries: list[Entry] = []  # what is acknowledged
+        self.entries: list[Entry] = []  # acknowledged entries
         self.final = 0  # committed up to here: never replaced
         write_identity(self.files, DIRECTORY, NodeIdentity(NODE, "a" * 16, CLUSTER))
         self.start([])
 
-    def start(self, under_way: list[tuple[HardState, list[Entry]]]) -> None:
-        """... to exactly what was acknowledged, or to one of ``under_way``."""
+    def start(self, in_flight: list[tuple[HardState, list[Entry]]]) -> None:
+        """Start, and assert that the state is the acknowledged state or one of ``in_flight``."""
         report = verify_data_dir(DIRECTORY, self.files)
         assert report["damage"] is None, report["damage"]
         self.opened = start(self.files, self.segment_bytes)
         self.wal = self.opened.wal
-        found = self.opened.recovery.log.hard_state, all_of(self.opened)
-        assert found in [(self.hard_state, self.entries), *under_way]
-        self.hard_state, self.entries = found
+        recovered = self.opened.recovery.log.hard_state, all_of(self.opened)
+        assert recovered in [(self.hard_state, self.entries), *in_flight]
+        self.hard_state, self.entries = recovered
         covered = self.opened.snapshot.index if self.opened.snapshot else 0
         self.final = max(covered, min(self.final, len(self.entries)))
 
-    def crash(self, tear: TornWriteMode | None, under_way: list[tuple[HardState, list[Entry]]]) -> None:
+    def crash(self, tear: TornWriteMode | None, in_flight: list[tuple[HardState, list[Entry]]]) -> None:
         self.files.on_process_death() if tear is None else self.files.lose_power(tear)
-        self.start(under_way)
+        self.start(in_flight)
 
     def some_entries(
         self, data: st.DataObject, entries: list[Entry]
     ) -> tuple[HardState, list[Entry], StorageWrite]:
-        """A write and what it leads to. A suffix that is replaced is replaced in a later term."""
+        """Draw a write and its resulting state. Overwriting a suffix always uses a later term."""
         first = data.draw(st.integers(max(self.final, len(entries) - 3) + 1, len(entries) + 1), label="first")
         term = Term(self.hard_state.current_term + (first <= len(entries)))
         sizes = data.draw(st.lists(SIZES, max_size=4), label="sizes")
@@ -79,7 +78,7 @@ class StorageModel(RuleBasedStateMachine):
         return SnapshotMeta(last.index, last.term, last.time_ms)
 
     def snapshot_of(self, data: st.DataObject, entries: list[Entry]) -> None:
-        """... as the node takes one: what it covers is committed."""
+        """Take a snapshot, and treat the entries that it covers as committed."""
         index = data.draw(st.integers(max(1, self.final), len(entries)), label="index")
         self.final = index
         take(self.opened.snapshots, self.meta(entries, index), entries[:index])
@@ -100,15 +99,19 @@ class StorageModel(RuleBasedStateMachine):
     def install(self, data: st.DataObject, more: int, same: bool) -> None:
         hard_state, entries, work = self.an_install(data, more, same)
         work()
-        self.hard_state, self.entries, self.final = hard_state, entries, len(entries)
+        self.hard_state = hard_state
+        self.entries = entries
+        self.final = len(entries)
 
     def an_install(
         self, data: st.DataObject, more: int, same: bool
     ) -> tuple[HardState, list[Entry], Callable[[], None]]:
-        """A leader's snapshot: of our own entries, or of others from some index on."""
+        """Draw a leader's snapshot, which matches the local entries or diverges at some index."""
         if same and len(self.entries) > self.final:
             at = data.draw(st.integers(self.final + 1, len(self.entries)), label="at")
-            entries, covered, hard_state = self.entries, self.entries[:at], self.hard_state
+            entries = self.entries
+            covered = self.entries[:at]
+            hard_state = self.hard_state
         else:
             term = Term(self.hard_state.current_term + 1)
             kept = data.draw(st.integers(self.final, len(self.entries)), label="kept")
@@ -149,7 +152,7 @@ class StorageModel(RuleBasedStateMachine):
     def lose_power_while_a_snapshot_is_ahead_of_the_log(
         self, data: st.DataObject, tear: TornWriteMode, calls: int
     ) -> None:
-        """The machine applied what a majority has on its disks, and this node not yet."""
+        """The state machine has applied entries that are durable on a majority, but not yet locally."""
         hard_state, after, write = self.some_entries(data, self.entries)
         if not after:
             return
@@ -157,13 +160,13 @@ class StorageModel(RuleBasedStateMachine):
         self.files.calls_until_power_cut = calls
         with suppress(PowerCut):
             self.snapshot_of(data, after)
-        under_way = [(hard_state, after)]
+        in_flight = [(hard_state, after)]
         if self.final:
             covered = after[: self.final]
             raised = HardState(covered[-1].term, None)
             ours = self.hard_state if self.hard_state.current_term >= raised.current_term else raised
-            under_way.append((ours, self.entries if self.entries[: self.final] == covered else covered))
-        self.crash(tear, under_way)
+            in_flight.append((ours, self.entries if self.entries[: self.final] == covered else covered))
+        self.crash(tear, in_flight)
 
     @precondition(lambda self: self.entries)
     @rule(data=st.data(), calls=st.integers(0, 40), tear=TEARS)
@@ -198,12 +201,12 @@ class StorageModel(RuleBasedStateMachine):
     @precondition(lambda self: self.opened.snapshots.list_paths())
     @rule(data=st.data())
     def damage_the_newest(self, data: st.DataObject) -> None:
-        """Started from the older one, if the log begins before its end, or refused; never anything else."""
+        """Startup must fall back to the older snapshot if that reaches the log, and fail otherwise."""
         self.files.on_process_death()
         path, *older = self.opened.snapshots.list_paths()
-        sound = self.files.read(path)
-        at = data.draw(st.integers(0, len(sound) - 1), label="at")
-        self.files.put_durable_file(path, sound[:at] + bytes((sound[at] ^ 1,)) + sound[at + 1 :])
+        intact = self.files.read(path)
+        at = data.draw(st.integers(0, len(intact) - 1), label="at")
+        self.files.put_durable_file(path, intact[:at] + bytes((intact[at] ^ 1,)) + intact[at + 1 :])
         begins = verify_data_dir(DIRECTORY, self.files)["log"]["begins_after_index"]
         covered = self.opened.snapshots.open_path(older[0]).meta.index if older else 0
         if begins <= covered:
@@ -212,7 +215,7 @@ class StorageModel(RuleBasedStateMachine):
             return
         with pytest.raises(FatalNodeError, match=f"^{path}: damaged at byte "):
             start(self.files, self.segment_bytes)
-        self.files.put_durable_file(path, sound)
+        self.files.put_durable_file(path, intact)
         self.start([])
 
 

@@ -1,4 +1,4 @@
-"""The log opened, written, closed, rolled; who it belongs to; the real file system below it."""
+"""Tests for ``Wal``: appends, recovery, segment rotation, ownership checks and disk failures."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ def segments(files: FaultyFiles) -> list[str]:
     return [name for name in files.list_directory(DIRECTORY) if name.endswith(".log")]
 
 
-def test_a_new_log_is_empty() -> None:
+def test_new_wal_is_empty_and_creates_first_segment() -> None:
     files = FaultyFiles()
     wal, recovered = open_wal(files)
     assert (wal.incarnation, recovered.log, len(recovered.segments)) == (1, RecoveredLog(), 0)
     assert segments(files) == ["wal-0000000001-00000000000000000001.log"]
 
 
-def test_what_was_committed_is_recovered() -> None:
+def test_synced_batches_are_recovered_after_power_loss() -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files)
     batches = [
@@ -61,7 +61,7 @@ def test_what_was_committed_is_recovered() -> None:
     assert (recovered.batch_count, len(recovered.segments), recovered.torn_tail_bytes) == (5, 1, 0)
 
 
-def test_the_incarnation_grows_with_each_start_however_the_last_one_ended() -> None:
+def test_incarnation_increments_on_each_open_after_kill_or_power_loss() -> None:
     files = FaultyFiles()
     for expected in range(1, 6):
         wal, recovered = open_wal(files)
@@ -72,7 +72,7 @@ def test_the_incarnation_grows_with_each_start_however_the_last_one_ended() -> N
     assert indexes(recovered) == [1, 2, 3, 4, 5]
 
 
-def test_a_batch_is_one_write_and_one_sync() -> None:
+def test_batch_uses_single_write_and_single_sync() -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files)
     writes = files.writes
@@ -83,8 +83,8 @@ def test_a_batch_is_one_write_and_one_sync() -> None:
     assert (files.writes - writes, files.syncs - syncs) == (1, 1), "nothing to write, nothing to sync"
 
 
-def test_a_second_append_syncs_the_first() -> None:
-    """A torn batch with a whole one after it would look like damage."""
+def test_append_syncs_previous_unsynced_batch() -> None:
+    """A torn batch followed by a complete batch would be mistaken for corruption."""
     files = FaultyFiles()
     wal, _ = open_wal(files)
     wal.append([write(entry(1))])
@@ -94,20 +94,20 @@ def test_a_second_append_syncs_the_first() -> None:
 
 
 @pytest.mark.parametrize("index", [0, 3])
-def test_a_gap_is_refused_and_final(index: int) -> None:
+def test_non_contiguous_append_is_rejected_and_fails_wal_permanently(index: int) -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files)
     wal.append_and_sync([write(entry(1))])
-    with pytest.raises(FatalNodeError, match=f"broken invariant: entry {index} .* follow entry 1") as refused:
+    with pytest.raises(FatalNodeError, match=f"broken invariant: entry {index} .* follow entry 1") as raised:
         wal.append_and_sync([write(entry(index))])
-    assert refused.value.exit_code == 70
+    assert raised.value.exit_code == 70
     with pytest.raises(FatalNodeError, match="closed or has failed"):
         wal.append_and_sync([write(entry(2))])
     files.lose_power(TornWriteMode.KEPT)
     assert indexes(open_wal(files)[1]) == [1]
 
 
-def test_segments_roll_and_repeat_what_recovery_needs() -> None:
+def test_rotated_segments_start_with_boot_hard_state_and_position_records() -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files, segment_bytes=4096)
     wal.append_and_sync([write(term=3, vote="n2")])
@@ -128,7 +128,7 @@ def test_segments_roll_and_repeat_what_recovery_needs() -> None:
     assert recovered.log.hard_state == HardState(Term(3), NodeId("n2"))
 
 
-def test_an_entry_may_be_replaced_in_a_later_segment() -> None:
+def test_overwrite_in_later_segment_truncates_entries_of_earlier_segments() -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files, segment_bytes=1024)
     for index in range(1, 11):
@@ -138,18 +138,18 @@ def test_an_entry_may_be_replaced_in_a_later_segment() -> None:
 
 
 @pytest.mark.parametrize("victim", [1, 2])
-def test_a_missing_segment_is_refused(victim: int) -> None:
+def test_open_rejects_wal_with_missing_middle_segment(victim: int) -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files, segment_bytes=1024)
     for index in range(1, 11):
         wal.append_and_sync([write(entry(index, bytes(300)))])
     files.unlink(DIRECTORY / segments(files)[victim])
-    with pytest.raises(FatalNodeError, match=f"segment {victim + 1} is missing") as refused:
+    with pytest.raises(FatalNodeError, match=f"segment {victim + 1} is missing") as raised:
         open_wal(files)
-    assert refused.value.exit_code == 65
+    assert raised.value.exit_code == 65
 
 
-def test_a_renamed_segment_is_refused() -> None:
+def test_open_rejects_renamed_segment() -> None:
     files = FaultyFiles()
     open_wal(files)
     files.rename(DIRECTORY / segments(files)[0], DIRECTORY / "wal-0000000001-00000000000000000009.log")
@@ -157,39 +157,41 @@ def test_a_renamed_segment_is_refused() -> None:
         open_wal(files)
 
 
-def test_temporary_files_go_but_only_after_all_is_sound() -> None:
+def test_temporary_segment_is_removed_only_by_successful_open() -> None:
     files = FaultyFiles()
     open_wal(files)
     temporary = DIRECTORY / "wal-0000000002-00000000000000000001.log.tmp"
     files.put_durable_file(temporary, b"half a seg")
     files.put_durable_file(DIRECTORY / "notes.tmp", b"not ours")
-    sound = files.read(DIRECTORY / segments(files)[0])
+    intact = files.read(DIRECTORY / segments(files)[0])
     files.put_durable_file(
-        DIRECTORY / segments(files)[0], sound[:FILE_HEADER_BYTES] + b"x" + sound[FILE_HEADER_BYTES + 1 :]
+        DIRECTORY / segments(files)[0], intact[:FILE_HEADER_BYTES] + b"x" + intact[FILE_HEADER_BYTES + 1 :]
     )
     with pytest.raises(FatalNodeError):
         open_wal(files)
     assert temporary in files.paths
-    files.put_durable_file(DIRECTORY / segments(files)[0], sound)
+    files.put_durable_file(DIRECTORY / segments(files)[0], intact)
     open_wal(files)
     assert files.list_directory(DIRECTORY) == [MANIFEST_NAME, "notes.tmp", *segments(files)]
 
 
-def test_another_node_s_or_cluster_s_directory_is_refused() -> None:
+def test_open_rejects_wal_of_another_node_or_cluster() -> None:
     files = FaultyFiles()
     open_wal(files)
-    with pytest.raises(FatalNodeError, match="belongs to node 'n1', but this is node 'n2'") as refused:
+    with pytest.raises(FatalNodeError, match="belongs to node 'n1', but this is node 'n2'") as raised:
         open_wal(files, node_id=NodeId("n2"))
-    assert refused.value.exit_code == 78
+    assert raised.value.exit_code == 78
     with pytest.raises(
         FatalNodeError, match=f"cluster {CLUSTER}, but this node is configured for cluster {'f' * 16}"
     ):
         open_wal(files, cluster_id="f" * 16)
 
 
-def test_the_rewritten_segment_survives_a_failed_fsync_of_the_life_before() -> None:
-    """ATC'20: after a failed fsync the next process reads from the page cache what the disk doesn't have.
-    What it recovered and built upon must be durable all the same."""
+def test_entries_recovered_after_failed_fsync_survive_later_power_loss() -> None:
+    """After a failed fsync, the next process reads cached data that isn't on disk (ATC'20).
+
+    Recovery must make that data durable before building on it.
+    """
     files = FaultyFiles()
     wal, _ = open_wal(files)
     wal.append_and_sync([write(entry(1))])
@@ -210,7 +212,7 @@ def test_the_rewritten_segment_survives_a_failed_fsync_of_the_life_before() -> N
     assert indexes(open_wal(files)[1]) == [1, 2, 3]
 
 
-def test_a_torn_tail_is_gone_after_one_start_and_the_log_goes_on() -> None:
+def test_open_discards_torn_tail_and_accepts_new_appends() -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files)
     wal.append_and_sync([write(entry(1))])
@@ -235,7 +237,7 @@ def test_a_torn_tail_is_gone_after_one_start_and_the_log_goes_on() -> None:
 
 
 @pytest.mark.parametrize("fault", ["fail_write_at", "fail_sync_at"])
-def test_an_open_that_fails_changes_nothing_and_may_be_repeated(fault: str) -> None:
+def test_open_that_hits_io_error_can_be_retried_without_data_loss(fault: str) -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files)
     wal.append_and_sync([write(entry(1))])
@@ -249,27 +251,28 @@ def test_an_open_that_fails_changes_nothing_and_may_be_repeated(fault: str) -> N
     assert (indexes(recovered), wal.incarnation) == ([1], 2)
 
 
-def test_a_full_disk_while_rolling_stops_the_log() -> None:
+def test_full_disk_during_rotation_is_fatal_and_keeps_earlier_entries() -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files, segment_bytes=600)
     wal.append_and_sync([write(entry(1))])
-    files.fail_write_at, files.write_errno = files.writes + 1, errno.ENOSPC
+    files.fail_write_at = files.writes + 1
+    files.write_errno = errno.ENOSPC
     with pytest.raises(FatalNodeError, match="writing a new segment failed: No space left on device"):
         wal.append_and_sync([write(entry(2))])
     files.lose_power(TornWriteMode.KEPT)
     assert indexes(open_wal(files)[1]) == [1]
 
 
-def test_on_the_real_file_system(tmp_path: Path) -> None:
+def test_wal_on_real_file_system_recovers_after_restarts_and_torn_tail(tmp_path: Path) -> None:
     files = OsFileSystem()
-    for life in range(3):
+    for restart in range(3):
         wal, recovered = open_wal(files, tmp_path, segment_bytes=2000)
-        assert wal.incarnation == life + 1
-        assert indexes(recovered) == list(range(1, life * 20 + 1))
-        for index in range(life * 20 + 1, life * 20 + 21):
+        assert wal.incarnation == restart + 1
+        assert indexes(recovered) == list(range(1, restart * 20 + 1))
+        for index in range(restart * 20 + 1, restart * 20 + 21):
             wal.append_and_sync([write(entry(index, bytes([index]) * 200))])
         assert (recovered.torn_tail_bytes, recovered.torn_tail_description) == (0, "")
-        if life != 1:  # that one is killed, and leaves what it made its last segment larger
+        if restart != 1:  # the second incarnation is killed, and leaves its preallocated space
             wal.close()
     assert len(list(tmp_path.glob("wal-*.log"))) > 3
     # The first sector of a further batch wasn't written.
@@ -283,8 +286,8 @@ def test_on_the_real_file_system(tmp_path: Path) -> None:
     wal.close()
 
 
-def test_a_directory_that_can_t_be_read_is_refused(tmp_path: Path) -> None:
+def test_unreadable_segment_fails_open_with_exit_code_74(tmp_path: Path) -> None:
     (tmp_path / "wal-0000000001-00000000000000000001.log").mkdir()
-    with pytest.raises(FatalNodeError, match="reading the log failed: Is a directory") as refused:
+    with pytest.raises(FatalNodeError, match="reading the log failed: Is a directory") as raised:
         open_wal(OsFileSystem(), tmp_path)
-    assert refused.value.exit_code == 74
+    assert raised.value.exit_code == 74

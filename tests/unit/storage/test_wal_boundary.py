@@ -1,4 +1,4 @@
-"""A log that begins after a snapshot: boundary records, segments that go, what the first one left says."""
+"""Tests for WAL compaction and snapshot boundary records."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftkv.storage.segment import FILE_HEADER_BYTES, decode_segment_header, req
 from raftkv.storage.wal import Wal
 from tests.support.storage.samples import DIRECTORY, NODE, entry, indexes, open_wal, position, write
 
-ONE_EACH = 600  # bytes a segment, so that a batch of one large entry fills it
+ONE_EACH = 600  # a batch with one large entry fills a segment
 
 
 def segments(files: SimFileSystem) -> list[int]:
@@ -39,7 +39,7 @@ def reopened(files: SimFileSystem) -> WalRecoveryState:
 
 
 def lose(files: SimFileSystem, count: int) -> None:
-    """The first ``count`` segments, as when the power goes while more are removed."""
+    """Remove the first ``count`` segments, like a compaction interrupted by a power cut."""
     for path in require_consecutive_segments(DIRECTORY, files.list_directory(DIRECTORY))[:count]:
         files.unlink(path)
     files.sync_directory(DIRECTORY)
@@ -50,10 +50,10 @@ def state(recovered: WalRecoveryState) -> tuple[SnapshotMeta, list[int]]:
 
 
 @pytest.mark.parametrize("index", range(8))
-def test_dropped_segments_leave_the_rest(index: int) -> None:
+def test_compaction_removes_covered_segments_except_active_segment(index: int) -> None:
     files, wal = log(5)
     assert segments(files) == [1, 2, 3, 4, 5]
-    dropped = min(index, 4)  # the segment that is written now stays
+    dropped = min(index, 4)  # the active segment is never removed
     assert wal.compact_through(Index(index)) == dropped
     wal.append_and_sync([write(entry(6))])
     expected = position(dropped) if dropped else NO_SNAPSHOT
@@ -61,7 +61,7 @@ def test_dropped_segments_leave_the_rest(index: int) -> None:
     assert segments(files)[0] == dropped + 1
 
 
-def test_the_first_segment_left_carries_incarnation_and_votes() -> None:
+def test_vote_and_incarnation_survive_compaction() -> None:
     files, wal = log(3)
     wal.append_and_sync([write(term=7, vote="n2")])
     wal.append_and_sync([write(entry(4))])
@@ -71,8 +71,8 @@ def test_the_first_segment_left_carries_incarnation_and_votes() -> None:
         assert reopened(files).incarnation == incarnation
 
 
-def test_a_reopened_log_knows_what_may_go() -> None:
-    """... also where a suffix was replaced: what is in the old segment counts, not what became of it."""
+def test_compaction_after_reopen_keeps_segment_with_overwritten_later_entry() -> None:
+    """The indexes written to a segment decide whether it is removed, even if they were overwritten."""
     files, wal = log(4)
     wal.append_and_sync([write(entry(3, bytes(300), term=2))])
     assert segments(files) == [1, 2, 3, 4, 5]
@@ -83,8 +83,8 @@ def test_a_reopened_log_knows_what_may_go() -> None:
     assert state(reopened(files)) == (position(3, 2), [])
 
 
-def test_what_replaces_an_entry_below_the_first_segment_left() -> None:
-    """The log stood at 4@1 when segment 5 was begun, and 3@2 replaced it: what is left begins after 3@2."""
+def test_overwrite_of_entry_in_removed_segment_becomes_log_boundary() -> None:
+    """The log ended at 4@1 when segment 5 was created. After the overwrite, it starts after 3@2."""
     files, wal = log(4)
     wal.append_and_sync([write(*(entry(index, term=2) for index in range(3, 7)))])
     assert wal.compact_through(Index(4)) == 4
@@ -94,20 +94,20 @@ def test_what_replaces_an_entry_below_the_first_segment_left() -> None:
     assert state(reopened(files)) == (position(3, 2), [4, 5, 6, 7])
 
 
-def test_what_is_final_is_not_replaced() -> None:
+def test_write_that_conflicts_with_compacted_prefix_is_rejected() -> None:
     for bad in (write(entry(3, term=9)), write(boundary=position(2)), write(boundary=position(3, 9))):
         files, wal = log(5)
         wal.compact_through(Index(3))
-        with pytest.raises(FatalNodeError, match="broken invariant") as refused:
+        with pytest.raises(FatalNodeError, match="broken invariant") as raised:
             wal.append_and_sync([bad])
-        assert refused.value.exit_code == 70
+        assert raised.value.exit_code == 70
     files, wal = log(5)
     wal.compact_through(Index(9))
     wal.append_and_sync([write(entry(6))])
     assert indexes(reopened(files))[-1] == 6, "no more is final than there is"
 
 
-def test_a_drop_makes_what_replaces_an_entry_durable_first() -> None:
+def test_compaction_syncs_pending_overwrite() -> None:
     files, wal = log(3)
     wal.append([write(entry(3, term=2))])
     wal.compact_through(Index(3))
@@ -116,7 +116,7 @@ def test_a_drop_makes_what_replaces_an_entry_durable_first() -> None:
 
 @pytest.mark.parametrize("tear", list(TornWriteMode))
 @pytest.mark.parametrize("calls", range(6))
-def test_power_cuts_while_segments_go(calls: int, tear: TornWriteMode) -> None:
+def test_power_loss_during_compaction_keeps_uncompacted_entries(calls: int, tear: TornWriteMode) -> None:
     files, wal = log(4)
     files.calls_until_power_cut = calls
     with pytest.raises(PowerCut):
@@ -127,17 +127,15 @@ def test_power_cuts_while_segments_go(calls: int, tear: TornWriteMode) -> None:
     assert recovered.log.boundary.index <= 3
 
 
-def test_a_disk_that_fails_while_segments_go_stops_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_io_error_during_compaction_fails_wal_permanently(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(path: object) -> None:
         raise OSError(5, "Input/output error")
 
     files, wal = log(4)
     monkeypatch.setattr(files, "sync_directory", fail)
-    with pytest.raises(
-        FatalNodeError, match=r"0001\.log: removing a segment failed: Input/output"
-    ) as refused:
+    with pytest.raises(FatalNodeError, match=r"0001\.log: removing a segment failed: Input/output") as raised:
         wal.compact_through(Index(3))
-    assert refused.value.exit_code == 74
+    assert raised.value.exit_code == 74
     with pytest.raises(FatalNodeError, match="closed or has failed"):
         wal.compact_through(Index(3))
 
@@ -145,14 +143,16 @@ def test_a_disk_that_fails_while_segments_go_stops_the_log(monkeypatch: pytest.M
 @pytest.mark.parametrize(
     ("boundary", "expected"),
     [
-        (position(2, 9), []),  # another entry was there
+        (position(2, 9), []),  # conflicts with the entry at that index
         (position(9), []),
     ],
 )
-def test_a_boundary(boundary: SnapshotMeta, expected: list[int]) -> None:
+def test_boundary_without_matching_entry_clears_log_and_allows_appends(
+    boundary: SnapshotMeta, expected: list[int]
+) -> None:
     files, wal = log(4)
     wal.append_and_sync([write(boundary=boundary, term=9)])
-    for life in range(2):  # the second reads a POSITION that the log wrote after the boundary
+    for restart in range(2):  # the second reads a POSITION that the log wrote after the boundary
         recovered = reopened(files)
         assert state(recovered) == (boundary, expected)
         assert recovered.log.hard_state.current_term == 9
@@ -160,7 +160,7 @@ def test_a_boundary(boundary: SnapshotMeta, expected: list[int]) -> None:
         following = (expected or [boundary.index])[-1] + 1
         term = boundary.term
         wal.append_and_sync([write(entry(following, bytes(900), term=term))])
-        wal.append_and_sync([write(entry(following + 1, term=term), term=10 + life)])
+        wal.append_and_sync([write(entry(following + 1, term=term), term=10 + restart)])
         expected = [*expected, following, following + 1]
         assert state(reopened(files)) == (boundary, expected)
         wal, _ = open_wal(files, segment_bytes=ONE_EACH)
@@ -169,8 +169,8 @@ def test_a_boundary(boundary: SnapshotMeta, expected: list[int]) -> None:
 
 @pytest.mark.parametrize("gone", range(4))
 @pytest.mark.parametrize("index", [1, 3])
-def test_a_boundary_at_an_entry_that_is_there_leaves_the_log_as_it_is(index: int, gone: int) -> None:
-    """... also once that entry's segment is gone, and the first one left was begun beyond the boundary."""
+def test_boundary_at_matching_entry_keeps_log_and_forbids_overwriting_entry(index: int, gone: int) -> None:
+    """This also holds once the entry's segment is removed, and the log starts beyond the boundary."""
     files, wal = log(3)
     wal.append_and_sync([write(term=9, boundary=position(index))])
     wal.append_and_sync([write(entry(4))])
@@ -182,7 +182,8 @@ def test_a_boundary_at_an_entry_that_is_there_leaves_the_log_as_it_is(index: int
         wal.append_and_sync([write(entry(index, term=9))])
 
 
-def test_a_boundary_of_an_earlier_version_at_an_entry_that_is_there_keeps_what_follows() -> None:
+def test_replayed_boundary_at_matching_entry_keeps_later_entries() -> None:
+    """Earlier versions wrote such boundary records."""
     log = RecoveredLog()
     assert all(log.try_append_or_replace(entry(index)) for index in range(1, 5))
     assert log.try_set_boundary(position(2))
@@ -190,8 +191,8 @@ def test_a_boundary_of_an_earlier_version_at_an_entry_that_is_there_keeps_what_f
 
 
 @pytest.mark.parametrize("gone", range(7))
-def test_a_boundary_below_where_the_log_stood_when_its_segment_was_begun(gone: int) -> None:
-    """It takes all away, also as the first segment left; the next one was begun right after it."""
+def test_conflicting_boundary_is_recovered_however_many_old_segments_remain(gone: int) -> None:
+    """The boundary discards all entries, even if it lies before the first remaining segment's position."""
     files, wal = log(5)
     wal.append_and_sync([write(boundary=position(3, 2))])
     wal.append_and_sync([write(*(entry(index, term=2) for index in range(4, 7)))])
@@ -200,7 +201,7 @@ def test_a_boundary_below_where_the_log_stood_when_its_segment_was_begun(gone: i
     assert state(reopened(files)) == (position(3, 2), [4, 5, 6])
 
 
-def test_order_within_a_write() -> None:
+def test_write_stores_hard_state_then_boundary_then_entries() -> None:
     files, wal = log(2)
     wal.append_and_sync([write(entry(8, term=2), entry(9, term=2), term=3, boundary=position(7, 2))])
     types = [line.type for line in dump_wal(DIRECTORY, files)]
@@ -210,7 +211,7 @@ def test_order_within_a_write() -> None:
     assert state(reopened(files)) == (position(7, 2), [8, 9])
 
 
-def test_after_a_boundary_the_old_segments_can_go() -> None:
+def test_segments_before_boundary_can_be_compacted() -> None:
     files, wal = log(3)
     wal.append_and_sync([write(boundary=position(9, 2))])
     wal.append_and_sync([write(entry(10, bytes(300), term=2))])
@@ -220,14 +221,14 @@ def test_after_a_boundary_the_old_segments_can_go() -> None:
 
 
 @pytest.mark.parametrize("boundary", [position(0), position(3), position(4, 7)])
-def test_a_boundary_below_the_last_one_is_refused(boundary: SnapshotMeta) -> None:
+def test_boundary_before_or_conflicting_with_previous_boundary_is_rejected(boundary: SnapshotMeta) -> None:
     _, wal = log(2)
     wal.append_and_sync([write(boundary=position(4, 2))])
     with pytest.raises(FatalNodeError, match=f"a boundary at {boundary.index}@{boundary.term}"):
         wal.append_and_sync([write(boundary=boundary)])
 
 
-def test_entries_must_follow_a_boundary() -> None:
+def test_entry_not_directly_after_boundary_is_rejected() -> None:
     for bad in (4, 6):
         _, wal = log(2)
         with pytest.raises(FatalNodeError, match=f"entry {bad} would follow entry 4"):
@@ -235,7 +236,7 @@ def test_entries_must_follow_a_boundary() -> None:
 
 
 def strip_positions(files: SimFileSystem) -> None:
-    """Make of all segments what a version before there were POSITION records wrote."""
+    """Rewrite all segments in the older format, which has no POSITION records."""
     for path in require_consecutive_segments(DIRECTORY, files.list_directory(DIRECTORY)):
         data = files.read(path)
         header = decode_segment_header(data, path)
@@ -250,7 +251,7 @@ def strip_positions(files: SimFileSystem) -> None:
         files.sync_directory(DIRECTORY)
 
 
-def test_segments_that_don_t_say_where_they_begin_stay_until_there_is_one_that_does() -> None:
+def test_legacy_segments_without_position_records_are_not_compacted() -> None:
     files, _ = log(3)
     files.on_process_death()
     strip_positions(files)
@@ -266,7 +267,7 @@ def test_segments_that_don_t_say_where_they_begin_stay_until_there_is_one_that_d
         open_wal(files)
 
 
-def test_the_first_segment_left_says_whose_it_is() -> None:
+def test_node_id_is_checked_after_wal_compaction() -> None:
     files, wal = log(3)
     wal.compact_through(Index(2))
     with pytest.raises(FatalNodeError, match=f"belongs to node '{NODE}'"):

@@ -1,7 +1,7 @@
-"""The WAL against the plainest model of it: random writes, overwrites, crashes, kills and disk faults.
+"""Model test for the WAL under random writes, overwrites, crashes, kills and disk faults.
 
-What must hold after every start: all acknowledged batches are there, in order; of the one batch that may have
-been under way, all or nothing.
+After every startup, all acknowledged batches must be present, in order. An in-flight batch must be either
+complete or absent.
 """
 
 from __future__ import annotations

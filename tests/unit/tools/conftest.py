@@ -1,4 +1,4 @@
-"""The tests in this folder check the developers' tools, not raftkv. So only the full run has them."""
+"""Mark the tests of the developer tools as deep, so that only the full run includes them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The upgrade test's check of linearizable reads."""
+"""Tests for the upgrade test's checker of linearizable reads."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ from tools.e2e.read_checker import ReadChecker
         (Response(200, {"raftkv-revision": "6"}, b"value"), "revision 6 after an earlier read"),
     ],
 )
-async def test_stale_read_fails_check(monkeypatch: pytest.MonkeyPatch, stale: Response, message: str) -> None:
+async def test_read_checker_fails_on_missing_write_or_decreasing_revision(
+    monkeypatch: pytest.MonkeyPatch, stale: Response, message: str
+) -> None:
     responses = [Response(200, {"raftkv-revision": "7"}, b"value"), Response(503, {}, b""), stale]
 
     async def request(*_: object) -> Response:

@@ -1,4 +1,4 @@
-"""Large messages have a connection of their own: nothing else waits for them, and it may break alone."""
+"""Tests for the bulk connection, which carries large messages independently of the main link."""
 
 from __future__ import annotations
 
@@ -22,12 +22,16 @@ def large(size: int) -> Envelope:
 
 
 def received(node: Node) -> list[int]:
-    """The sizes of the large messages that came to ``node``."""
-    return [len(each.message.batches[0]) for each in node.envelopes if isinstance(each.message, Propose)]
+    """Return the sizes of the bulk messages that ``node`` has received."""
+    return [
+        len(delivered.message.batches[0])
+        for delivered in node.envelopes
+        if isinstance(delivered.message, Propose)
+    ]
 
 
 class Relay:
-    """Passes connections on to ``node``; what those for large messages bring, only once ``is_open``."""
+    """A TCP relay to ``node`` that stalls bulk connections until ``is_open`` is set."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -37,12 +41,14 @@ class Relay:
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         head = await reader.readuntil(b"\r\n\r\n")
-        there, back = await asyncio.open_connection(*self._node.network.listen_address)
-        back.write(head)
+        upstream_reader, upstream_writer = await asyncio.open_connection(*self._node.network.listen_address)
+        upstream_writer.write(head)
         is_bulk = BULK_PATH.encode() in head
         if is_bulk:
             self.bulk.append(writer)
-        await asyncio.gather(self._pump(reader, back, is_bulk), self._pump(there, writer, False))
+        await asyncio.gather(
+            self._pump(reader, upstream_writer, is_bulk), self._pump(upstream_reader, writer, False)
+        )
 
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_bulk: bool) -> None:
         passed = 0
@@ -69,53 +75,52 @@ async def relayed(node: Node) -> AsyncIterator[Relay]:
         server.close()
 
 
-async def test_small_messages_pass_large_ones() -> None:
-    one = Node("n1", {})
-    two = Node("n2", {"n1": NOWHERE})
-    async with running(two, one), relayed(two) as relay:
-        one.network.set_peers({N2: relay.address})
-        await until(lambda: one.bulk_up)
-        one.network.send([large(4 << 20)])
+async def test_small_messages_are_not_blocked_by_stalled_bulk_message() -> None:
+    sender = Node("n1", {})
+    receiver = Node("n2", {"n1": NOWHERE})
+    async with running(receiver, sender), relayed(receiver) as relay:
+        sender.network.set_peers({N2: relay.address})
+        await until(lambda: sender.bulk_up)
+        sender.network.send([large(4 << 20)])
         for number in range(100):
-            one.network.send([envelope("n1", "n2", number)])
-            await until(lambda number=number: number in two.rounds)  # type: ignore[misc]
-        assert received(two) == []
+            sender.network.send([envelope("n1", "n2", number)])
+            await until(lambda number=number: number in receiver.rounds)  # type: ignore[misc]
+        assert received(receiver) == []
         relay.is_open.set()
-        await until(lambda: received(two) == [4 << 20])
+        await until(lambda: received(receiver) == [4 << 20])
 
 
-async def test_large_messages_keep_their_order() -> None:
-    one, two = pair()
-    async with running(one, two):
-        await until(lambda: one.bulk_up)
+async def test_bulk_messages_arrive_in_order() -> None:
+    sender, receiver = pair()
+    async with running(sender, receiver):
+        await until(lambda: sender.bulk_up)
         sizes = [300_000 - number for number in range(20)]
-        one.network.send([large(size) for size in sizes])
-        await until(lambda: len(received(two)) == len(sizes))
-        assert received(two) == sizes
+        sender.network.send([large(size) for size in sizes])
+        await until(lambda: len(received(receiver)) == len(sizes))
+        assert received(receiver) == sizes
 
 
-async def test_a_broken_bulk_connection_is_replaced_and_said() -> None:
-    """It says nothing about the peer: its link stays up."""
-    one = Node("n1", {})
-    two = Node("n2", {"n1": NOWHERE})
-    async with running(two, one), relayed(two) as relay:
+async def test_broken_bulk_connection_reconnects_without_reporting_peer_lost() -> None:
+    sender = Node("n1", {})
+    receiver = Node("n2", {"n1": NOWHERE})
+    async with running(receiver, sender), relayed(receiver) as relay:
         relay.is_open.set()
-        one.network.set_peers({N2: relay.address})
-        await until(lambda: one.bulk_up)
+        sender.network.set_peers({N2: relay.address})
+        await until(lambda: sender.bulk_up)
         relay.bulk[0].transport.abort()
-        await until(lambda: len(one.bulk_up) == 2)
-        one.network.send([large(100_000)])
-        await until(lambda: received(two) == [100_000])
-        assert (one.lost, two.lost) == ([], [])
+        await until(lambda: len(sender.bulk_up) == 2)
+        sender.network.send([large(100_000)])
+        await until(lambda: received(receiver) == [100_000])
+        assert (sender.lost, receiver.lost) == ([], [])
 
 
-async def test_the_bulk_connection_ends_with_the_link() -> None:
-    """Also at the receiver, which hears nothing from a peer that is gone."""
-    one, two = pair()
-    async with running(one, two):
-        await until(lambda: one.bulk_up and two.network._listener._bulk_links)
-        link = two.network._listener._main_links[N1]
+async def test_bulk_connection_is_reopened_when_main_link_breaks() -> None:
+    """The receiver must also drop the old connection, because a dead peer never closes it."""
+    sender, receiver = pair()
+    async with running(sender, receiver):
+        await until(lambda: sender.bulk_up and receiver.network._listener._bulk_links)
+        link = receiver.network._listener._main_links[N1]
         assert link.request.transport is not None
         link.request.transport.abort()
-        await until(lambda: len(one.bulk_up) == 2)
-        assert list(two.network._listener._bulk_links) == [N1]
+        await until(lambda: len(sender.bulk_up) == 2)
+        assert list(receiver.network._listener._bulk_links) == [N1]

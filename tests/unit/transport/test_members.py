@@ -1,4 +1,4 @@
-"""Peers that come and go, guests, names that lead elsewhere the next time, and nodes that have moved."""
+"""Tests for added, removed and moved peers, non-member links, and data directory conflicts."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def names(node: Node) -> list[str]:
     return [view.node for view in node.network.get_peer_views()]
 
 
-async def test_a_new_peer_is_linked_with_and_told_the_status() -> None:
+async def test_added_peer_connects_and_receives_messages_and_status() -> None:
     one = Node("n1", {})
     two = Node("n2", {})
     async with running(one, two):
@@ -50,7 +50,7 @@ async def test_a_new_peer_is_linked_with_and_told_the_status() -> None:
         await until(lambda: two.network.get_peer_views()[0].status == {"of": "n1"})
 
 
-async def test_peers_may_be_set_before_the_start() -> None:
+async def test_peers_set_before_startup_are_connected() -> None:
     one = Node("n1", {})
     two = listening("n2", {"n1": NOWHERE})
     one.network.set_peers({N2: two.network._registry.local_hello.peer_address})
@@ -58,7 +58,7 @@ async def test_peers_may_be_set_before_the_start() -> None:
         await until(lambda: ("n2", "out", True) in one.changes)
 
 
-async def test_a_removed_peer_s_links_end_and_its_messages_are_dropped() -> None:
+async def test_removed_peer_is_disconnected_and_reconnects_when_added_again() -> None:
     one = Node("n1", {})
     two = Node("n2", {"n1": NOWHERE})
     async with running(two), running(one):
@@ -73,10 +73,10 @@ async def test_a_removed_peer_s_links_end_and_its_messages_are_dropped() -> None
         await until(lambda: one.changes[2:] == [("n2", "out", True)])
 
 
-async def test_a_link_does_nothing_more_once_its_peer_is_none() -> None:
-    """Though it was just about to try again, or its hello has just been answered: all in one turn."""
-    mistakes: list[dict[str, Any]] = []
-    asyncio.get_running_loop().set_exception_handler(lambda loop, context: mistakes.append(context))
+async def test_link_stops_cleanly_when_peer_is_removed_during_retry_or_handshake() -> None:
+    """The removal happens in the same event loop iteration as the retry or the hello response."""
+    loop_errors: list[dict[str, Any]] = []
+    asyncio.get_running_loop().set_exception_handler(lambda loop, context: loop_errors.append(context))
     one = Node("n1", {})
     two = Node("n2", {"n1": NOWHERE})
     async with running(two), running(one):
@@ -87,27 +87,27 @@ async def test_a_link_does_nothing_more_once_its_peer_is_none() -> None:
         one.set_peers()
         assert link._task is not None
         await until(link._task.done)
-        assert mistakes == []
-        greet = OutgoingLink._exchange_hellos
+        assert loop_errors == []
+        exchange_hellos = OutgoingLink._exchange_hellos
 
-        async def answered_too_late(self: OutgoingLink, *arguments: Any) -> Any:
-            found = await greet(self, *arguments)
+        async def exchange_then_remove_peer(self: OutgoingLink, *arguments: Any) -> Any:
+            result = await exchange_hellos(self, *arguments)
             asyncio.get_running_loop().call_soon(one.set_peers)
             await asyncio.sleep(0)
-            return found
+            return result
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(OutgoingLink, "_exchange_hellos", answered_too_late)
+            patch.setattr(OutgoingLink, "_exchange_hellos", exchange_then_remove_peer)
             one.set_peers(two)
             link = one.network._outgoing_links[N2]
             assert link._task is not None
             await until(link._task.done)
-        assert (one.changes, mistakes) == ([], [])
+        assert (one.changes, loop_errors) == ([], [])
         assert N2 not in one.network._registry
 
 
-async def test_one_that_is_no_peer_any_more_is_answered_while_it_has_a_link() -> None:
-    """A leader that was removed leads until that is committed; its followers don't list it by then."""
+async def test_removed_peer_exchanges_messages_while_its_incoming_link_is_open() -> None:
+    """A removed leader leads until its removal is committed, but its followers no longer list it."""
     one = Node("n1", {})
     two = Node("n2", {})
     async with running(one, two):
@@ -128,8 +128,8 @@ async def test_one_that_is_no_peer_any_more_is_answered_while_it_has_a_link() ->
         assert one.lost == [N2]
 
 
-async def test_a_stranger_of_our_cluster_is_heard_and_answered() -> None:
-    """A leader that this node's older list doesn't have yet (thesis 4.1)."""
+async def test_non_member_of_same_cluster_can_exchange_messages() -> None:
+    """The non-member may be a leader that this node's outdated membership lacks (thesis 4.1)."""
     one = listening("n1")
     two = listening("n2")
     async with running(one, two):
@@ -146,7 +146,7 @@ async def test_a_stranger_of_our_cluster_is_heard_and_answered() -> None:
         assert one.lost == []
 
 
-async def test_strangers_are_so_many_at_most_and_must_say_where_they_are() -> None:
+async def test_non_member_is_rejected_without_address_or_above_limit() -> None:
     one = Node("n1", {"n2": NOWHERE})
     async with running(one):
         async with raw_link(one) as socket:
@@ -154,19 +154,19 @@ async def test_strangers_are_so_many_at_most_and_must_say_where_they_are() -> No
             assert (await close_of(socket))[0] == CloseCode.UNKNOWN_NODE
         links = [raw_link(one) for _ in range(MAX_NON_MEMBERS + 1)]
         sockets = [await link.__aenter__() for link in links]
-        for number, each in enumerate(sockets[:-1]):
-            await greeted(each, node=f"x{number}", peer_address=NOWHERE)
+        for number, non_member in enumerate(sockets[:-1]):
+            await greeted(non_member, node=f"x{number}", peer_address=NOWHERE)
         await until(lambda: len(one.network._outgoing_links) == 1 + MAX_NON_MEMBERS)
         await sockets[-1].send_bytes(encode_hello(hello("x99", peer_address=NOWHERE)))
         assert (await close_of(sockets[-1]))[0] == CloseCode.UNKNOWN_NODE
-        async with raw_link(one) as peer:  # for a peer there is always room
+        async with raw_link(one) as peer:  # the limit doesn't apply to members
             await greeted(peer)
         for link in links:
             await link.__aexit__(None, None, None)
         await until(lambda: len(one.network._outgoing_links) == 1)
 
 
-async def test_a_peer_whose_address_changed_is_found_there() -> None:
+async def test_peer_is_connected_at_updated_address() -> None:
     one = Node("n1", {"n2": NOWHERE})
     two = Node("n2", {})
     async with running(one, two):
@@ -176,11 +176,11 @@ async def test_a_peer_whose_address_changed_is_found_there() -> None:
         await until(lambda: one.connected() and two.connected())
         assert one.network.get_peer_views()[0].address == two.address
         one.network.set_peers({N2: NOWHERE})
-        assert one.connected()  # a link that is up stays
+        assert one.connected()  # an established link stays open
         assert one.network.get_peer_views()[0].address == NOWHERE
 
 
-async def test_a_peer_that_has_moved_is_found_where_it_says() -> None:
+async def test_moved_peer_is_connected_at_its_advertised_address() -> None:
     """Both restarted elsewhere: n1 knows n2's old address only, n2 has been told n1's new one."""
     one = Node("n1", {"n2": NOWHERE})
     two = listening("n2", {"n1": NOWHERE}, hints={})
@@ -188,11 +188,12 @@ async def test_a_peer_that_has_moved_is_found_where_it_says() -> None:
         two.network.set_peers({N1: one.address}, own_address=NOWHERE)
         one.network.set_peers({N2: NOWHERE})
         await until(lambda: one.connected() and two.connected())
-        assert one.network.get_peer_views()[0].address == NOWHERE  # the list is the list until it is changed
+        # the view shows the configured address
+        assert one.network.get_peer_views()[0].address == NOWHERE
 
 
-async def test_a_peer_that_has_not_moved_is_looked_for_where_the_list_has_it() -> None:
-    """The list is each node's own view: a relay may stand in between."""
+async def test_advertised_address_is_ignored_if_peer_has_not_moved() -> None:
+    """Each node has its own address list, because there may be a proxy between the nodes."""
     one = Node("n1", {"n2": NOWHERE})
     two = listening("n2", {"n1": NOWHERE})
     async with running(one, two):
@@ -202,32 +203,32 @@ async def test_a_peer_that_has_not_moved_is_looked_for_where_the_list_has_it() -
         assert one.network._registry.get_candidate_addresses(N2) == (NOWHERE,)
 
 
-async def test_it_looks_first_where_it_was_told_to() -> None:
+async def test_address_hint_is_used_to_connect_to_peer() -> None:
     two = listening("n2", {"n1": NOWHERE})
     one = Node("n1", {"n2": NOWHERE}, hints={"n2": two.network._registry.local_hello.peer_address})
     async with running(two), running(one):
         await until(lambda: ("n2", "out", True) in one.changes)
 
 
-def test_no_node_is_its_own_peer() -> None:
+def test_set_peers_rejects_local_node() -> None:
     one = Node("n1", {})
     with pytest.raises(ValueError, match="its own peer"):
         one.network.set_peers({N1: NOWHERE})
 
 
-# -- whose data directory it is ----------------------------------------------------------------------------
+# -- data directory conflicts --
 
 DISK = {"directory_id": "d1", "incarnation_number": 7, "recent_incarnations": {6: "f", 7: "g"}}
 REGISTERED = Incarnation("d1", 7, "g")
 
 
 async def says(node: Node, **fields: Any) -> CloseCode | None:
-    """What a hello of n2's gets: None, or the code that it is rejected with."""
+    """Send a hello from n2, and return the rejection's close code, or None if it is accepted."""
     async with raw_link(node) as socket:
         await socket.send_bytes(encode_hello(hello(**fields)))
         async with asyncio.timeout(DEADLINE_S):
-            answer = await socket.receive()
-        return CloseCode(answer.data) if answer.type is aiohttp.WSMsgType.CLOSE else None
+            response = await socket.receive()
+        return CloseCode(response.data) if response.type is aiohttp.WSMsgType.CLOSE else None
 
 
 @pytest.mark.parametrize(
@@ -241,17 +242,17 @@ async def says(node: Node, **fields: Any) -> CloseCode | None:
         ({**DISK, "incarnation_number": 8, "recent_incarnations": {7: "x", 8: "h"}}, True),
     ],
 )
-async def test_only_the_registered_data_directory_is_let_in(
+async def test_hello_is_accepted_only_from_registered_data_directory(
     fields: dict[str, Any], is_rejected: bool
 ) -> None:
-    """Also where the process that knew it has ended: it is in the log."""
+    """No earlier connection is needed, because the incarnation is registered in the log."""
     one = Node("n1", {"n2": NOWHERE})
     one.network.set_peers({N2: NOWHERE}, incarnations={N2: REGISTERED})
     async with running(one):
         assert await says(one, **fields) == (CloseCode.DATA_DIR_CONFLICT if is_rejected else None)
 
 
-async def test_a_later_start_is_known_from_its_link_before_it_is_registered() -> None:
+async def test_incarnation_learned_from_link_is_enforced_until_log_overrides_it() -> None:
     one = Node("n1", {"n2": NOWHERE})
     one.network.set_peers({N2: NOWHERE}, incarnations={N2: Incarnation("d1", 5, "e")})
     async with running(one):
@@ -270,8 +271,8 @@ async def test_a_later_start_is_known_from_its_link_before_it_is_registered() ->
         assert await says(one, **{**DISK, "recent_incarnations": {6: "f", 7: "other"}}) is None
 
 
-async def test_a_copy_that_was_started_beside_the_member_does_not_take_its_place() -> None:
-    """A copy that was taken while the member ran counts one start more, and may be gone again soon."""
+async def test_clone_of_running_member_is_rejected_once_original_reconnects() -> None:
+    """A clone of a running member has the next incarnation number, and may be short-lived."""
     one = Node("n1", {"n2": NOWHERE})
     one.network.set_peers({N2: NOWHERE}, incarnations={N2: REGISTERED})
     copy = {"directory_id": "d1", "incarnation_number": 8, "recent_incarnations": {7: "g", 8: "copy"}}
@@ -303,8 +304,8 @@ async def test_a_copy_that_was_started_beside_the_member_does_not_take_its_place
         assert await says(one, **copy) is None, "the log decides"
 
 
-async def test_one_whose_log_lacks_what_it_acknowledged_is_rejected() -> None:
-    """A copy that was taken while the node ran has all of its starts."""
+async def test_peer_missing_acknowledged_entries_is_rejected() -> None:
+    """A copy of a running node has all its incarnations, so only the log reveals it."""
     one = Node("n1", {"n2": NOWHERE})
     async with running(one):
         assert await says(one, **DISK, last_index=120) is None
@@ -315,7 +316,7 @@ async def test_one_whose_log_lacks_what_it_acknowledged_is_rejected() -> None:
         assert await says(one, **later, last_index=110) is None
 
 
-async def test_a_link_from_a_copy_ends_when_the_log_says_so() -> None:
+async def test_connected_clone_is_rejected_once_other_incarnation_is_registered() -> None:
     one = Node("n1", {})
     two = Node("n2", {"n1": NOWHERE}, directory_id="d1", incarnation_number=7, recent_incarnations={7: "x"})
     async with running(two), running(one):
@@ -331,17 +332,17 @@ async def test_a_link_from_a_copy_ends_when_the_log_says_so() -> None:
         await until(lambda: not two.network.get_rejections())
 
 
-async def test_links_that_a_peer_begins_and_rejects_are_not_logged_each_time() -> None:
-    """A rejected node goes on for days, and its peers try again every second."""
+async def test_rejected_node_does_not_log_repeated_connections_from_peer() -> None:
+    """A rejected node may run for days, and its peers retry every second."""
     one = Node("n1", {})
     two = Node("n2", {"n1": NOWHERE}, directory_id="d1", incarnation_number=7, recent_incarnations={7: "x"})
     async with running(two), running(one):
         one.network.set_peers({N2: two.address}, incarnations={N2: REGISTERED})
         two.set_peers(one)
         await until(lambda: N1 in two.network.get_rejections())
-        told = len(two.changes)
+        change_count = len(two.changes)
         with capture_logs() as lines:
-            await until(lambda: len(two.changes) >= told + 10)
+            await until(lambda: len(two.changes) >= change_count + 10)
         assert [
             line for line in lines if line.get("peer") == "n1" and line["event"].startswith("Peer ")
         ] == []

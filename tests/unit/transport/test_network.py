@@ -1,4 +1,4 @@
-"""Two real networks: delivery, loss, reconnects."""
+"""Tests for PeerNetwork: message delivery, peer status, loss detection and reconnection."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ N1 = NodeId("n1")
 N2 = NodeId("n2")
 
 
-async def test_delivers_in_order_both_ways() -> None:
+async def test_messages_are_delivered_in_order_in_both_directions() -> None:
     one, two = pair()
     async with running(one, two):
         await until(lambda: one.connected() and two.connected())
@@ -47,7 +47,7 @@ async def test_delivers_in_order_both_ways() -> None:
         assert one.network.count_dropped_messages() == {N2: 0}
 
 
-async def test_what_is_sent_together_is_one_frame() -> None:
+async def test_messages_sent_together_share_one_frame() -> None:
     one, two = pair()
     async with running(one, two):
         await until(one.connected)
@@ -56,7 +56,7 @@ async def test_what_is_sent_together_is_one_frame() -> None:
         assert len(two.frames) == 1
 
 
-async def test_large_messages_are_split_into_frames_and_arrive_whole() -> None:
+async def test_large_messages_arrive_intact_in_separate_frames() -> None:
     limits = LinkLimits(target_frame_bytes=1 << 20, backoff_min_ms=5)
     one, two = pair(limits=limits)
     entries = [Entry(Index(1), Term(1), EntryKind.BATCH, 0, bytes([fill]) * 700_000) for fill in range(6)]
@@ -72,7 +72,7 @@ async def test_large_messages_are_split_into_frames_and_arrive_whole() -> None:
         assert len(two.frames) == 6
 
 
-async def test_three_nodes_each_get_their_own() -> None:
+async def test_messages_are_routed_to_their_addressed_peers() -> None:
     names = ("n1", "n2", "n3")
     nodes = [Node(name, {other: NOWHERE for other in names if other != name}) for name in names]
     async with running(*nodes):
@@ -82,7 +82,7 @@ async def test_three_nodes_each_get_their_own() -> None:
         assert [view.node for view in nodes[1].network.get_peer_views()] == ["n1", "n3"]
 
 
-async def test_views_and_status() -> None:
+async def test_peer_view_shows_addresses_and_latest_published_status() -> None:
     one, two = pair()
     async with running(one, two):
         before = one.network.get_peer_views()[0]
@@ -104,18 +104,18 @@ async def test_views_and_status() -> None:
         await until(lambda: one.network.get_peer_views()[0].status == {"role": "leader", "peers": [1, None]})
 
 
-async def test_the_latest_status_goes_out_again_on_a_new_link() -> None:
+async def test_latest_status_is_resent_to_restarted_peer() -> None:
     one, two = pair()
     async with running(one, two):
         one.network.publish_status({"run": 1})
         await until(lambda: two.network.get_peer_views()[0].status == {"run": 1})
         await two.network.close()
-        again = Node("n2", {"n1": one.address}, port=two.port, incarnation_number=2)
-        async with running(again):
-            await until(lambda: again.network.get_peer_views()[0].status == {"run": 1})
+        restarted = Node("n2", {"n1": one.address}, port=two.port, incarnation_number=2)
+        async with running(restarted):
+            await until(lambda: restarted.network.get_peer_views()[0].status == {"run": 1})
 
 
-async def test_a_closed_peer_is_lost_once_and_found_again() -> None:
+async def test_stopped_peer_is_reported_lost_once_and_reconnects_after_restart() -> None:
     one, two = pair()
     async with running(one, two):
         await until(lambda: one.connected() and two.connected())
@@ -123,21 +123,23 @@ async def test_a_closed_peer_is_lost_once_and_found_again() -> None:
         await two.network.close()
         await until(lambda: ("n2", "in", False) in one.changes and ("n2", "out", False) in one.changes)
         assert one.lost == [N2]
-        assert two.lost == []  # it left by itself
-        one.network.send([envelope("n1", "n2", 1)])  # to nobody: dropped, not kept
+        assert two.lost == []  # a local shutdown isn't a lost peer
+        one.network.send([envelope("n1", "n2", 1)])  # dropped, not queued
         assert one.network.count_dropped_messages() == {N2: 1}
-        again = Node("n2", {"n1": one.address}, port=two.port, incarnation_number=2)
-        async with running(again):
-            await until(lambda: one.connected() and again.connected())
+        restarted = Node("n2", {"n1": one.address}, port=two.port, incarnation_number=2)
+        async with running(restarted):
+            await until(lambda: one.connected() and restarted.connected())
             one.network.send([envelope("n1", "n2", 2)])
-            await until(lambda: again.rounds == [2])
+            await until(lambda: restarted.rounds == [2])
             assert one.lost == [N2]
         await until(lambda: one.lost == [N2, N2])
         links = [("n2", "out", False), ("n2", "out", True), ("n2", "out", False)]
         await until(lambda: [change for change in one.changes if change[1] == "out"] == links)
 
 
-async def test_a_failing_reconnect_is_no_loss_and_logged_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failing_connection_attempts_are_logged_once_and_report_no_lost_peer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with capture_logs() as lines:
         one = Node("n1", {"n2": NOWHERE})
         async with running(one):
@@ -145,11 +147,11 @@ async def test_a_failing_reconnect_is_no_loss_and_logged_once(monkeypatch: pytes
             attempts: list[float] = []
             next_s = link._backoff.next_delay_s
 
-            def counted() -> float:
+            def record_attempt() -> float:
                 attempts.append(next_s())
                 return 0.0
 
-            monkeypatch.setattr(link._backoff, "next_delay_s", counted)
+            monkeypatch.setattr(link._backoff, "next_delay_s", record_attempt)
             await until(lambda: len(attempts) >= 10)
     assert one.lost == []
     assert one.changes == []
@@ -157,8 +159,8 @@ async def test_a_failing_reconnect_is_no_loss_and_logged_once(monkeypatch: pytes
     assert attempts[0] <= 0.005 < attempts[-1] <= 0.040
 
 
-async def test_an_incoming_link_ends_the_wait_for_the_next_attempt() -> None:
-    """A restarted peer shows itself by connecting: no reason to wait out a backoff of an hour."""
+async def test_incoming_link_interrupts_reconnect_backoff() -> None:
+    """An incoming link shows that the peer has restarted."""
     patient = LinkLimits(backoff_min_ms=3_600_000, backoff_max_ms=3_600_000)
     one = Node("n1", {"n2": NOWHERE}, limits=patient)
     with capture_logs() as lines:
@@ -170,8 +172,8 @@ async def test_an_incoming_link_ends_the_wait_for_the_next_attempt() -> None:
                 await until(one.connected)
 
 
-async def test_an_incoming_link_ends_an_attempt_that_hangs() -> None:
-    """Packets were dropped, and the network is whole again: the peer's link shows it."""
+async def test_incoming_link_restarts_hanging_connection_attempt() -> None:
+    """An incoming link shows that the partition has healed."""
     async with silent_server() as address:
         patient = LinkLimits(connect_timeout_ms=3_600_000)
         one = Node("n1", {"n2": address}, limits=patient)
@@ -185,7 +187,7 @@ async def test_an_incoming_link_ends_an_attempt_that_hangs() -> None:
                 await until(one.connected)
 
 
-async def test_a_stopped_process_is_noticed_by_its_silence(loop: MemoryLoop) -> None:
+async def test_peer_is_reported_lost_when_pings_go_unanswered(loop: MemoryLoop) -> None:
     """As after SIGSTOP, its connections stay open, but nothing answers the pings."""
     limits = LinkLimits()
     one, two = pair(limits=limits)
@@ -203,7 +205,7 @@ async def test_a_stopped_process_is_noticed_by_its_silence(loop: MemoryLoop) -> 
         await until(one.connected)
 
 
-async def test_close_before_start_and_while_connecting() -> None:
+async def test_close_succeeds_before_start_and_while_connecting() -> None:
     never = Node("n1", {"n2": NOWHERE})
     await never.network.close()
     async with silent_server() as address:
@@ -212,7 +214,7 @@ async def test_close_before_start_and_while_connecting() -> None:
             await until(lambda: one.network._outgoing_links[N2]._connect_timeout is not None)
 
 
-async def test_a_failing_handler_closes_the_link_and_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_message_handler_exception_is_reported_and_closes_link(monkeypatch: pytest.MonkeyPatch) -> None:
     reported: list[object] = []
     asyncio.get_running_loop().set_exception_handler(
         lambda loop, context: reported.append(context["exception"])
@@ -230,11 +232,11 @@ async def test_a_failing_handler_closes_the_link_and_is_reported(monkeypatch: py
         await until(lambda: reported)
         assert reported == [fault]
         await until(lambda: two.lost == [N1])
-        await until(two.connected)  # and the node serves on
+        await until(two.connected)  # the node keeps serving
 
 
-async def test_a_ping_that_cannot_be_answered_is_a_lost_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    """aiohttp answers pings itself, and lets the failure out where the connection is closing just then."""
+async def test_failure_to_send_pong_is_treated_as_lost_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    """aiohttp responds to pings automatically, and raises if the connection is closing."""
     reported: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: reported.append(context))
 
@@ -252,7 +254,7 @@ async def test_a_ping_that_cannot_be_answered_is_a_lost_connection(monkeypatch: 
     assert reported == []
 
 
-async def test_a_new_link_replaces_the_old_one_without_a_loss() -> None:
+async def test_new_link_replaces_old_link_without_reporting_lost_peer() -> None:
     one = Node("n1", {"n2": NOWHERE})
     async with running(one), raw_link(one) as first, raw_link(one) as second:
         await greeted(first)
@@ -263,8 +265,8 @@ async def test_a_new_link_replaces_the_old_one_without_a_loss() -> None:
         assert one.changes == [("n2", "in", True)]
 
 
-async def test_the_next_run_of_a_peer_is_a_loss_of_the_last() -> None:
-    """A machine that lost power says no goodbye: its next run does."""
+async def test_link_from_new_incarnation_reports_peer_as_lost() -> None:
+    """After a power failure, the old connection is never closed."""
     one = Node("n1", {"n2": NOWHERE})
     async with running(one), raw_link(one) as first, raw_link(one) as second:
         await greeted(first)
@@ -274,7 +276,7 @@ async def test_the_next_run_of_a_peer_is_a_loss_of_the_last() -> None:
         assert one.changes == [("n2", "in", True), ("n2", "in", False), ("n2", "in", True)]
 
 
-async def test_emptied_peer_with_same_incarnation_is_reported_as_lost() -> None:
+async def test_wiped_peer_with_same_incarnation_number_is_reported_as_lost() -> None:
     node = Node("n1", {"n2": NOWHERE})
     async with running(node), raw_link(node) as first, raw_link(node) as second:
         await greeted(first, directory_id="original")
@@ -283,7 +285,8 @@ async def test_emptied_peer_with_same_incarnation_is_reported_as_lost() -> None:
         assert node.lost == [N2]
 
 
-async def test_is_a_transport_and_no_peer_of_itself() -> None:
+async def test_constructor_rejects_local_node_as_peer() -> None:
+    # mypy checks that PeerNetwork implements Transport.
     transport: Transport = Node("n1", {}).network
     assert transport
     with pytest.raises(ValueError, match="own peer"):

@@ -1,4 +1,4 @@
-"""A hello is on its way, while newer facts about its sender arrive on other connections."""
+"""Tests for hellos that are in flight while newer state of their sender arrives on other connections."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ NEXT_RUN: dict[str, Any] = {
 
 @asynccontextmanager
 async def leader() -> AsyncIterator[Node]:
-    """n1, to which n2 is connected, and has acknowledged entry 10."""
+    """Run n1, with a link from n2, which has acknowledged entry 10."""
     one = Node("n1", {})
     async with running(one), raw_link(one) as link:
         one.network.set_peers({N2: NOWHERE}, incarnations={N2: Incarnation("d1", 7, "g")})
@@ -42,14 +42,14 @@ async def rejection_of(socket: aiohttp.ClientWebSocketResponse, **fields: Any) -
     return code
 
 
-async def test_an_acknowledgement_may_overtake_a_hello() -> None:
+async def test_hello_overtaken_by_acknowledgement_is_accepted() -> None:
     async with leader() as one, raw_link(one) as socket:
         one.acknowledged = 11
         await greeted(socket, **RUN, last_index=10)
 
 
-async def test_a_busy_follower_gets_all_its_connections() -> None:
-    """It acknowledges an entry after each hello that it writes, be it the first word or the answer."""
+async def test_busy_follower_connects_without_being_mistaken_for_older_copy() -> None:
+    """The follower acknowledges an entry after each hello that it sends, in either direction."""
     one = Node("n1", {"n2": NOWHERE})
 
     class Busy(Node):
@@ -64,20 +64,20 @@ async def test_a_busy_follower_gets_all_its_connections() -> None:
     assert [line for line in lines if "older copy" in str(line)] == []
 
 
-async def test_a_process_that_was_set_back_is_rejected() -> None:
-    """A virtual machine that is restored with its memory continues the same run."""
+async def test_same_incarnation_with_rolled_back_log_is_rejected() -> None:
+    """A virtual machine that is restored with its memory keeps its incarnation."""
     async with leader() as one, raw_link(one) as socket:
         assert await rejection_of(socket, **RUN, last_index=9) == CloseCode.DATA_DIR_CONFLICT
 
 
-async def test_a_new_run_must_have_all_that_is_acknowledged() -> None:
-    """It has no other connection, so the acknowledgement is that of the run before it."""
+async def test_new_incarnation_missing_acknowledged_entry_is_rejected() -> None:
+    """The new incarnation has no other connection, so the acknowledgement came from its predecessor."""
     async with leader() as one, raw_link(one) as socket:
         one.acknowledged = 11
         assert await rejection_of(socket, **NEXT_RUN, last_index=10) == CloseCode.DATA_DIR_CONFLICT
 
 
-async def test_the_last_hello_of_a_run_does_not_make_the_next_run_a_copy() -> None:
+async def test_late_hello_from_old_incarnation_does_not_block_new_incarnation() -> None:
     async with leader() as one, raw_link(one) as late, raw_link(one) as link:
         await greeted(link, **NEXT_RUN, last_index=10)
         assert await rejection_of(late, **RUN, last_index=10) == CloseCode.STOPPING
@@ -86,7 +86,7 @@ async def test_the_last_hello_of_a_run_does_not_make_the_next_run_a_copy() -> No
 
 
 @pytest.mark.parametrize("is_peer", [True, False])
-async def test_a_run_is_an_older_copy_only_if_it_connects_after_the_next_is_known(is_peer: bool) -> None:
+async def test_old_incarnation_conflicts_only_if_connecting_after_successor_is_known(is_peer: bool) -> None:
     async with leader() as one, raw_link(one) as late:
         one.network.set_peers({N2: NOWHERE} if is_peer else {}, incarnations={N2: Incarnation("d1", 8, "h")})
         fields = {**RUN, "last_index": 10, "peer_address": NOWHERE}

@@ -1,4 +1,4 @@
-"""The send queue's bounds and order, and a peer that never reads."""
+"""Tests for the send queue's limits and ordering, including with a peer that never reads."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def taken(queue: SendQueue) -> list[list[Envelope]]:
     return frames
 
 
-def test_a_closed_queue_drops() -> None:
+def test_closed_queue_drops_new_and_pending_messages() -> None:
     queue = SendQueue(N2, LinkLimits())
     queue.push(envelope("n1", "n2"))
     assert queue.pop_frame() is None
@@ -59,33 +59,33 @@ def test_a_closed_queue_drops() -> None:
     assert queue.pop_frame() is None
 
 
-def test_overflow_in_messages_drops_the_newest_and_says_so_once() -> None:
+def test_message_limit_drops_newest_messages_and_logs_once() -> None:
     queue = opened(max_queue_messages=3)
     sent = [envelope("n1", "n2", number) for number in range(5)]
     with capture_logs() as lines:
-        for one in sent:
-            queue.push(one)
+        for message in sent:
+            queue.push(message)
     assert queue.dropped_messages == 2
     assert [line["event"] for line in lines] == ["Send queue is full, dropping messages"]
     assert taken(queue) == [sent[:3]]
-    queue.push(sent[4])  # there is room again
+    queue.push(sent[4])  # the queue has capacity again
     assert taken(queue) == [[sent[4]]]
 
 
-def test_overflow_in_bytes_drops_the_newest() -> None:
+def test_byte_limit_drops_newest_messages() -> None:
     limits = {"target_frame_bytes": 2000, "max_frame_bytes": 2000, "max_queue_bytes": 5000}
     queue = opened(**limits)
     sent = [blob(1000 + number) for number in range(6)]
-    for one in sent:
-        queue.push(one)
+    for message in sent:
+        queue.push(message)
     held = 5000 // len(encode_envelope(sent[0]))
     assert queue.dropped_messages == 6 - held
-    assert [one for frame in taken(queue) for one in frame] == sent[:held]
-    queue.push(sent[5])  # what was taken no longer counts
+    assert [message for frame in taken(queue) for message in frame] == sent[:held]
+    queue.push(sent[5])  # popped messages no longer count
     assert taken(queue) == [[sent[5]]]
 
 
-def test_a_message_over_the_frame_limit_is_an_error_and_others_pass() -> None:
+def test_oversized_message_is_logged_and_dropped_without_blocking_queue() -> None:
     queue = opened(target_frame_bytes=1000, max_frame_bytes=1000)
     with capture_logs() as lines:
         queue.push(blob(1001))
@@ -97,7 +97,7 @@ def test_a_message_over_the_frame_limit_is_an_error_and_others_pass() -> None:
     assert len(taken(queue)) == 1
 
 
-def test_what_cannot_be_encoded_is_an_error_and_others_pass() -> None:
+def test_unencodable_message_is_logged_and_dropped_without_blocking_queue() -> None:
     queue = opened()
     with capture_logs() as lines:
         queue.push(envelope("n1", "n2", message=HeartbeatReply(2**64)))
@@ -108,29 +108,31 @@ def test_what_cannot_be_encoded_is_an_error_and_others_pass() -> None:
 
 
 @given(st.lists(st.integers(0, 3000), max_size=40), st.integers(300, 4000))
-def test_frames_keep_order_and_bounds(sizes: list[int], target_frame_bytes: int) -> None:
+def test_frames_preserve_message_order_and_respect_size_limits(
+    sizes: list[int], target_frame_bytes: int
+) -> None:
     queue = opened(target_frame_bytes=target_frame_bytes, max_frame_bytes=4000)
     sent = [blob(size) for size in sizes]
-    for one in sent:
-        queue.push(one)
+    for message in sent:
+        queue.push(message)
     frames = []
     while (frame := queue.pop_frame()) is not None:
         assert len(frame) <= 4000
         frames.append(decode_envelopes(frame))
         if len(frames[-1]) > 1:
             assert len(frame) <= target_frame_bytes + 16
-    assert [one for frame in frames for one in frame] == sent[: len(sent)]
+    assert [message for frame in frames for message in frame] == sent[: len(sent)]
     assert queue._pending_bytes == 0
 
 
-def test_many_small_messages_stay_under_the_protocols_array_limit() -> None:
+def test_frame_holds_at_most_4096_messages() -> None:
     queue = opened(target_frame_bytes=4 << 20)
     for number in range(10_000):
         queue.push(envelope("n1", "n2", number))
     assert [len(frame) for frame in taken(queue)] == [4096, 4096, 1808]
 
 
-def test_the_latest_status_goes_after_the_messages() -> None:
+def test_only_latest_status_is_sent_after_queued_messages() -> None:
     queue = opened()
     queue.push_status(encode_status({"n": 1}))
     queue.push(envelope("n1", "n2"))
@@ -144,7 +146,7 @@ def test_the_latest_status_goes_after_the_messages() -> None:
     assert queue.pop_frame() is None
 
 
-async def test_a_peer_that_never_reads_costs_bounded_memory() -> None:
+async def test_queue_stays_within_byte_limit_when_peer_never_reads() -> None:
     limits = LinkLimits(
         target_frame_bytes=100_000,
         max_frame_bytes=100_000,
@@ -153,7 +155,7 @@ async def test_a_peer_that_never_reads_costs_bounded_memory() -> None:
     )
     release = asyncio.Event()
 
-    async def deaf(request: aiohttp.web.BaseRequest) -> aiohttp.web.StreamResponse:
+    async def never_read(request: aiohttp.web.BaseRequest) -> aiohttp.web.StreamResponse:
         socket = aiohttp.web.WebSocketResponse()
         await socket.prepare(request)
         await socket.receive()
@@ -164,7 +166,7 @@ async def test_a_peer_that_never_reads_costs_bounded_memory() -> None:
         request.transport.abort()
         return socket
 
-    server = aiohttp.web.ServerRunner(aiohttp.web.Server(deaf))
+    server = aiohttp.web.ServerRunner(aiohttp.web.Server(never_read))
     await server.setup()
     await aiohttp.web.TCPSite(server, "127.0.0.1", 0).start()
     one = Node("n1", {"n2": f"127.0.0.1:{server.addresses[0][1]}"}, limits=limits)
@@ -176,7 +178,7 @@ async def test_a_peer_that_never_reads_costs_bounded_memory() -> None:
             one.network.send([blob(50_000)])
             written += 50_000
             await asyncio.sleep(0)
-            # The kernel's buffers, the transport's and the queue: a deaf peer takes no more than these.
+            # Only the kernel's buffers, the transport's buffer and the queue hold data.
             assert written < 40 << 20
         assert queue._pending_bytes <= limits.max_queue_bytes
         for _ in range(100):
@@ -190,11 +192,10 @@ async def test_a_peer_that_never_reads_costs_bounded_memory() -> None:
     await server.cleanup()
 
 
-async def test_a_deaf_peer_is_found_by_its_silence() -> None:
-    """... even while the sender waits for it to read."""
+async def test_unresponsive_peer_is_reported_lost_while_send_is_blocked() -> None:
     limits = LinkLimits(ping_interval_ms=100, backoff_min_ms=5)
 
-    async def deaf(request: aiohttp.web.BaseRequest) -> aiohttp.web.StreamResponse:
+    async def never_read(request: aiohttp.web.BaseRequest) -> aiohttp.web.StreamResponse:
         assert request.path == LINK_PATH
         socket = aiohttp.web.WebSocketResponse(autoping=False)
         await socket.prepare(request)
@@ -207,7 +208,7 @@ async def test_a_deaf_peer_is_found_by_its_silence() -> None:
         return socket
 
     release = asyncio.Event()
-    server = aiohttp.web.ServerRunner(aiohttp.web.Server(deaf))
+    server = aiohttp.web.ServerRunner(aiohttp.web.Server(never_read))
     await server.setup()
     await aiohttp.web.TCPSite(server, "127.0.0.1", 0).start()
     one = Node("n1", {"n2": f"127.0.0.1:{server.addresses[0][1]}"}, limits=limits)
@@ -220,7 +221,7 @@ async def test_a_deaf_peer_is_found_by_its_silence() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_push_and_take_leave_nothing(count: int) -> None:
+def test_draining_queue_resets_pending_bytes_to_zero(count: int) -> None:
     queue = opened()
     for number in range(count):
         queue.push(envelope("n1", "n2", number))

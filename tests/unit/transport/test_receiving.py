@@ -1,4 +1,4 @@
-"""Frames arrive each once and in order, and neither a slow nor a fast sender harms the receiver."""
+"""Tests for receiving invalid, slow and partial frames."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def heartbeat_reply(number: int, sender: str = "n2") -> bytes:
     [(b"\xc1", CloseCode.MALFORMED), (heartbeat_reply(2, "n3"), CloseCode.MISADDRESSED_ENVELOPE)],
     ids=["malformed", "foreign"],
 )
-async def test_nothing_after_a_bad_frame_is_passed_on(bad: bytes, code: CloseCode) -> None:
+async def test_bad_frame_closes_link_and_later_frames_are_not_delivered(bad: bytes, code: CloseCode) -> None:
     node = Node("n1", {"n2": NOWHERE})
     async with running(node), raw_link(node) as socket:
         await greeted(socket)
@@ -46,8 +46,8 @@ async def test_nothing_after_a_bad_frame_is_passed_on(bad: bytes, code: CloseCod
         assert node.rounds == [0, 1]
 
 
-async def test_a_frame_that_arrives_slowly_shows_that_the_peer_is_alive() -> None:
-    """Its pong would be behind the frame."""
+async def test_slowly_arriving_frame_keeps_link_alive_without_pongs() -> None:
+    """The peer's pong would be queued behind the frame."""
     node = Node("n1", {"n2": NOWHERE}, limits=LinkLimits(ping_interval_ms=100))
     async with (
         running(node),
@@ -62,8 +62,8 @@ async def test_a_frame_that_arrives_slowly_shows_that_the_peer_is_alive() -> Non
         assert node.changes == [("n2", "in", True)]
 
 
-async def test_a_partial_frame_is_freed_with_its_connection() -> None:
-    """Without the garbage collector, which a node seldom runs in full."""
+async def test_partial_frame_is_freed_on_disconnect_without_garbage_collection() -> None:
+    """A node rarely runs a full collection."""
     node = Node("n1", {"n2": NOWHERE})
     size_bytes = 4 << 20
     partial = frame(bytes(2 * size_bytes))[:size_bytes]

@@ -1,4 +1,4 @@
-"""Who is let in, and what happens to garbage: the peer port serves on, whatever arrives."""
+"""Tests for rejecting invalid hellos, frames and garbage on the peer port, and invalid link settings."""
 
 from __future__ import annotations
 
@@ -60,19 +60,21 @@ REFUSALS: list[tuple[dict[str, Any], CloseCode, str]] = [
 @pytest.mark.parametrize(
     ("fields", "code", "reason"), REFUSALS, ids=lambda value: getattr(value, "name", None)
 )
-async def test_refused_hello(fields: dict[str, Any], code: CloseCode, reason: str) -> None:
+async def test_unacceptable_hello_is_rejected_and_logged_with_code_and_reason(
+    fields: dict[str, Any], code: CloseCode, reason: str
+) -> None:
     one = Node("n1", {"n2": NOWHERE})
     with capture_logs() as lines:
         async with running(one), raw_link(one) as socket:
             await socket.send_bytes(encode_hello(hello(**fields)))
             assert await close_of(socket) == (code, reason)
-    refused = [line for line in lines if line["event"] == "Rejected connection"]
-    assert [(line["code"], line["reason"]) for line in refused] == [(code, reason)]
+    rejections = [line for line in lines if line["event"] == "Rejected connection"]
+    assert [(line["code"], line["reason"]) for line in rejections] == [(code, reason)]
     assert one.changes == []
     assert one.lost == []
 
 
-async def test_a_node_of_an_older_build_is_told_to_upgrade() -> None:
+async def test_protocol_6_hello_is_rejected_with_upgrade_advice() -> None:
     """With the bytes that version 6 sent, whose messages began with a group id."""
     older = (
         b"\x92\x00\x8d\xa7version\x06\xa7cluster\xa2c1\xa4node\xa2n2\xa8receiver\xa2n1\xabincarnation\x07"
@@ -88,16 +90,16 @@ async def test_a_node_of_an_older_build_is_told_to_upgrade() -> None:
     assert [line["reason"] for line in lines if line["event"] == "Rejected connection"] == [reason]
 
 
-def test_a_sound_hello_is_welcome() -> None:
+def test_valid_hello_is_accepted() -> None:
     assert find_hello_rejection(hello(), identity("n1"), (NodeId("n2"),)) is None
 
 
-def test_a_long_reason_fits_in_a_close_frame() -> None:
-    no = find_hello_rejection(
+def test_long_rejection_reason_is_truncated_to_fit_close_frame() -> None:
+    rejection = find_hello_rejection(
         hello(cluster_id="x" * 64), identity("n1" * 32, cluster="c" * 64), (NodeId("n2"),)
     )
-    assert no is not None
-    assert len(no.encoded_reason) == 123
+    assert rejection is not None
+    assert len(rejection.encoded_reason) == 123
 
 
 @pytest.mark.parametrize(
@@ -109,7 +111,7 @@ def test_a_long_reason_fits_in_a_close_frame() -> None:
     ],
     ids=["wrong cluster", "unknown node", "another node's address"],
 )
-async def test_the_refused_side_says_why_once(settings: dict[str, Any], reason: str) -> None:
+async def test_repeated_rejection_is_logged_once_on_each_side(settings: dict[str, Any], reason: str) -> None:
     one = Node("n1", {"n2": NOWHERE})
     other = Node(**{"name": "n2", "peers": {"n1": NOWHERE}, **settings})
     with capture_logs() as lines:
@@ -118,16 +120,16 @@ async def test_the_refused_side_says_why_once(settings: dict[str, Any], reason: 
             attempts = count_attempts(one)
             await until(lambda: len(attempts) >= 5)
             assert [view.rejection_reason for view in one.network.get_peer_views()] == [reason]
-    refused = [
+    rejections = [
         line for line in lines if line["event"] == "Rejected by peer, retrying" and line["peer"] == "n2"
     ]
-    assert [(line["reason"], line["log_level"]) for line in refused] == [(reason, "error")]
+    assert [(line["reason"], line["log_level"]) for line in rejections] == [(reason, "error")]
     warned = [line for line in lines if line["event"] == "Rejected connection" and line["reason"] == reason]
     assert len(warned) == 1
     assert one.lost == []
 
 
-async def test_a_node_that_calls_itself() -> None:
+async def test_connection_to_self_is_rejected_as_duplicate_node_id() -> None:
     one = Node("n1", {"n2": NOWHERE})
     with capture_logs() as lines:
         async with running(one):
@@ -145,11 +147,11 @@ def count_attempts(node: Node) -> list[float]:
     link = node.network._outgoing_links[NodeId("n2")]
     next_s = link._backoff.next_delay_s
 
-    def counted() -> float:
+    def record_attempt() -> float:
         attempts.append(next_s())
         return attempts[-1] / 100
 
-    pytest.MonkeyPatch().setattr(link._backoff, "next_delay_s", counted)
+    pytest.MonkeyPatch().setattr(link._backoff, "next_delay_s", record_attempt)
     return attempts
 
 
@@ -165,7 +167,9 @@ def count_attempts(node: Node) -> list[float]:
     ],
     ids=["another node", "another cluster", "garbage", "status", "text", "close"],
 )
-async def test_the_connector_checks_the_answer(answer: bytes | str | None, says: str) -> None:
+async def test_invalid_hello_response_is_logged_and_link_stays_down(
+    answer: bytes | str | None, says: str
+) -> None:
     """The other side may be anything that speaks WebSocket."""
 
     async def impostor(request: aiohttp.web.BaseRequest) -> aiohttp.web.StreamResponse:
@@ -209,7 +213,7 @@ BAD_FRAMES = {
 
 
 @pytest.mark.parametrize("name", BAD_FRAMES)
-async def test_a_bad_frame_closes_the_link_with_one_line(name: str) -> None:
+async def test_bad_frame_closes_link_and_logs_single_line(name: str) -> None:
     frame, code = BAD_FRAMES[name]
     one = Node("n1", {"n2": NOWHERE})
     with capture_logs() as lines:
@@ -219,14 +223,14 @@ async def test_a_bad_frame_closes_the_link_with_one_line(name: str) -> None:
             assert (await close_of(socket))[0] == code
             await until(lambda: one.lost == ["n2"])
             assert one.frames == []
-            downs = [line for line in lines if line["event"] == "Peer disconnected"]
-            assert len(downs) == 1
-            assert "\n" not in downs[0]["reason"]
+            disconnects = [line for line in lines if line["event"] == "Peer disconnected"]
+            assert len(disconnects) == 1
+            assert "\n" not in disconnects[0]["reason"]
             async with raw_link(one) as again:
                 await greeted(again)
 
 
-async def test_a_text_frame_closes_the_link() -> None:
+async def test_text_frame_closes_link() -> None:
     one = Node("n1", {"n2": NOWHERE})
     async with running(one), raw_link(one) as socket:
         await greeted(socket)
@@ -235,7 +239,7 @@ async def test_a_text_frame_closes_the_link() -> None:
         assert one.lost == ["n2"]
 
 
-async def test_a_frame_over_the_limit_closes_the_link() -> None:
+async def test_oversized_frame_closes_link_as_message_too_big() -> None:
     limits = LinkLimits(target_frame_bytes=1000, max_frame_bytes=1000)
     one = Node("n1", {"n2": NOWHERE}, limits=limits)
     async with running(one), raw_link(one) as socket:
@@ -245,13 +249,13 @@ async def test_a_frame_over_the_limit_closes_the_link() -> None:
         assert code == aiohttp.WSCloseCode.MESSAGE_TOO_BIG
 
 
-async def test_no_hello_in_time() -> None:
+async def test_connection_without_hello_is_closed_after_timeout() -> None:
     one = Node("n1", {"n2": NOWHERE}, limits=LinkLimits(connect_timeout_ms=50))
     async with running(one), raw_link(one) as socket:
         assert (await close_of(socket))[0] == CloseCode.NO_HELLO
 
 
-async def test_pings_are_no_hello() -> None:
+async def test_pings_do_not_extend_hello_timeout() -> None:
     one = Node("n1", {"n2": NOWHERE}, limits=LinkLimits(connect_timeout_ms=50))
     async with running(one), raw_link(one) as socket:
         closed = asyncio.create_task(close_of(socket))
@@ -263,7 +267,7 @@ async def test_pings_are_no_hello() -> None:
 
 
 @pytest.mark.parametrize("first", [b"\x00\x01garbage", encode_status({}), encode_envelopes([])])
-async def test_something_else_than_a_hello(first: bytes) -> None:
+async def test_first_frame_other_than_hello_is_rejected_as_malformed(first: bytes) -> None:
     one = Node("n1", {"n2": NOWHERE})
     async with running(one), raw_link(one) as socket:
         await socket.send_bytes(first)
@@ -293,15 +297,17 @@ GARBAGE = {
 
 
 @pytest.mark.parametrize("name", GARBAGE)
-async def test_garbage_on_the_peer_port(name: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_garbage_on_peer_port_leaves_links_up_and_logs_no_traceback(
+    name: str, caplog: pytest.LogCaptureFixture
+) -> None:
     data, expected = GARBAGE[name]
     one = Node("n1", {"n2": NOWHERE})
     two = Node("n2", {"n1": NOWHERE})
     with capture_logs() as lines:
         async with running(one, two):
             await until(lambda: one.connected() and two.connected())
-            answer = await talk(one, data, eof=not expected)
-            assert answer.startswith(expected), answer
+            response = await talk(one, data, eof=not expected)
+            assert response.startswith(expected), response
             two.network.send([envelope("n2", "n1", 1)])
             await until(lambda: one.rounds == [1])
             assert one.lost == []
@@ -316,7 +322,9 @@ async def test_garbage_on_the_peer_port(name: str, caplog: pytest.LogCaptureFixt
 
 @examples(15)
 @given(st.lists(st.binary(max_size=300), min_size=1, max_size=10), st.booleans())
-def test_random_bytes_never_stop_the_node(loop: MemoryLoop, pieces: list[bytes], upgraded: bool) -> None:
+def test_peer_port_still_serves_links_after_random_bytes(
+    loop: MemoryLoop, pieces: list[bytes], upgraded: bool
+) -> None:
     async def scenario() -> None:
         one = Node("n1", {"n2": NOWHERE})
         async with running(one):
@@ -330,7 +338,7 @@ def test_random_bytes_never_stop_the_node(loop: MemoryLoop, pieces: list[bytes],
     loop.run(scenario())
 
 
-async def test_an_identity_that_could_not_be_sent_is_refused_at_once() -> None:
+async def test_invalid_local_node_id_or_incarnation_fails_at_construction() -> None:
     with pytest.raises(WireError, match=r"invalid hello: .*\.node"):
         Node("n 1", {})
     with pytest.raises(WireError, match=r"invalid hello: .*\.incarnation"):
@@ -347,7 +355,7 @@ async def test_an_identity_that_could_not_be_sent_is_refused_at_once() -> None:
         {"backoff_min_ms": 2_000},
     ],
 )
-def test_limits_that_make_no_sense(limits: dict[str, int]) -> None:
+def test_invalid_link_limits_raise_value_error(limits: dict[str, int]) -> None:
     with pytest.raises(ValueError, match=r"must|required|exceeds"):
         LinkLimits(**limits)
     assert LinkLimits()

@@ -1,4 +1,4 @@
-"""Slow and hanging DNS lookups, in virtual time."""
+"""Tests for slow and hanging DNS lookups, in virtual time."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def resolve(host: str) -> str | None:
         return None
 
 
-async def test_retries_share_a_hanging_lookup(dns: FakeDns) -> None:
+async def test_retries_share_hanging_dns_lookup(dns: FakeDns) -> None:
     for _ in range(10):
         assert await resolve("dead") is None
     assert await resolve("fast") == dns.ip
@@ -66,13 +66,13 @@ async def test_retry_uses_result_of_abandoned_lookup(dns: FakeDns, caplog: pytes
     assert caplog.messages == ["DNS lookup of slow is slow: check the name servers"]
 
 
-async def test_fast_lookup_overrides_the_cache(dns: FakeDns) -> None:
+async def test_fast_lookup_overrides_cached_address(dns: FakeDns) -> None:
     await resolve("fast")
     dns.ip = "10.0.0.2"
     assert await resolve("fast") == "10.0.0.2"
 
 
-async def test_cached_address_expires(dns: FakeDns) -> None:
+async def test_cached_address_is_used_for_hanging_lookup_until_ttl_expires(dns: FakeDns) -> None:
     await resolve("fast")
     dns.delays_s.clear()
     assert await resolve("fast") == dns.ip
@@ -80,7 +80,7 @@ async def test_cached_address_expires(dns: FakeDns) -> None:
     assert await resolve("fast") is None
 
 
-async def test_failed_lookup_clears_the_cache(dns: FakeDns) -> None:
+async def test_failed_lookup_clears_cached_address(dns: FakeDns) -> None:
     await resolve("fast")
     dns.ip = ""
     assert await resolve("fast") is None
@@ -88,22 +88,24 @@ async def test_failed_lookup_clears_the_cache(dns: FakeDns) -> None:
     assert await resolve("fast") is None
 
 
-async def test_peer_error_names_dns() -> None:
+async def test_peer_request_reports_hanging_lookup_as_dns_failure() -> None:
     with pytest.raises(OSError, match="DNS lookup of dead failed: no response"):
         await send_archive_request(PeerRoute("dead:80"), b"", None)
 
 
-async def test_join_waits_for_first_address_only(dns: FakeDns) -> None:
+async def test_dns_cache_warmup_waits_only_for_first_resolved_address(dns: FakeDns) -> None:
     async with asyncio.timeout(11):
         await _warm_dns_cache(["http://dead", "http://invalid:port", "http://slow"])
     assert await resolve("slow") == dns.ip
     await asyncio.sleep(60)
 
 
-async def test_restore_waits_for_the_address_of_another_member(dns: FakeDns, tmp_path: Path) -> None:
+async def test_restore_discovery_waits_until_another_member_is_resolved(dns: FakeDns, tmp_path: Path) -> None:
     cluster = {NodeId(host): Address(host, 80) for host in ("fast", "dead", "slow")}
-    own = NodeId("fast")
-    config = Config(own, tmp_path, Address("fast", 81), cluster[own], cluster=cluster, restore_from="/backup")
+    local_id = NodeId("fast")
+    config = Config(
+        local_id, tmp_path, Address("fast", 81), cluster[local_id], cluster=cluster, restore_from="/backup"
+    )
     async with open_http_discovery(config):
         assert await resolve("slow") == dns.ip
     await asyncio.sleep(60)

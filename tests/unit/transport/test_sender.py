@@ -1,4 +1,4 @@
-"""An idle connection sends at once, and a busy one keeps the order."""
+"""Tests for FrameSender: immediate sends, backpressure and connection errors."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ class Connection:
         self.sender.flush()
 
     async def send_bytes(self, frame: bytes) -> None:
-        self.frames.append([each.message.round for each in decode_envelopes(frame)])
+        self.frames.append([sent.message.round for sent in decode_envelopes(frame)])
         await self.has_room.wait()
         if self.error is not None:
             raise self.error
 
 
-async def test_an_idle_link_sends_at_once_without_a_task() -> None:
+async def test_idle_link_sends_immediately_without_creating_task() -> None:
     one, two = pair()
     async with running(one, two):
         await until(lambda: one.bulk_up and two.bulk_up)
@@ -57,7 +57,7 @@ async def test_an_idle_link_sends_at_once_without_a_task() -> None:
         assert two.rounds == [1, 2]
 
 
-async def test_messages_wait_for_a_slow_peer_and_then_share_a_frame() -> None:
+async def test_messages_queued_behind_blocked_send_share_next_frame() -> None:
     connection = Connection()
     serving = await connection.open()
     connection.has_room.clear()
@@ -74,7 +74,7 @@ async def test_messages_wait_for_a_slow_peer_and_then_share_a_frame() -> None:
 
 
 @pytest.mark.parametrize("is_slow", [False, True])
-async def test_a_closed_connection_is_not_used_again(is_slow: bool) -> None:
+async def test_sender_holds_messages_for_next_connection_after_cancellation(is_slow: bool) -> None:
     connection = Connection()
     tasks = asyncio.all_tasks()
     serving = await connection.open()
@@ -96,7 +96,7 @@ async def test_a_closed_connection_is_not_used_again(is_slow: bool) -> None:
 
 @pytest.mark.parametrize("is_slow", [False, True])
 @pytest.mark.parametrize("error", [ConnectionResetError(), TypeError()], ids=["lost", "bug"])
-async def test_an_error_ends_the_connection_and_not_the_caller(error: Exception, is_slow: bool) -> None:
+async def test_send_error_ends_connection_without_raising_in_caller(error: Exception, is_slow: bool) -> None:
     connection = Connection()
     serving = await connection.open()
     connection.error = error

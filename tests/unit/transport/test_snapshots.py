@@ -1,4 +1,4 @@
-"""Snapshots between peers: taken, refused, broken off; and strangers at the port."""
+"""Tests for snapshot transfers between peers: completion, rejection, aborts and timeouts."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def endless() -> AsyncIterator[Sequence[bytes]]:
         await asyncio.sleep(0)
 
 
-async def test_a_snapshot_arrives_as_it_was_sent() -> None:
+async def test_snapshot_offer_and_chunks_arrive_unchanged() -> None:
     receiving = Receiver()
     async with pair(receiving) as (sender, _):
         assert await sender.send_snapshot(N1, OFFER, given()) == "taken"
@@ -48,23 +48,23 @@ async def test_a_snapshot_arrives_as_it_was_sent() -> None:
     assert receiving.ends[0] == "finished"
 
 
-async def test_one_that_is_not_needed_is_sent_no_further() -> None:
+async def test_transfer_stops_when_receiver_does_not_need_snapshot() -> None:
     receiving = Receiver(needs=False)
     async with pair(receiving) as (sender, _):
         assert await sender.send_snapshot(N1, OFFER, endless()) == "not needed"
 
 
 @pytest.mark.parametrize("when", ["at the offer", "at a chunk"])
-async def test_a_refusal_is_heard_before_all_is_sent(when: str) -> None:
-    no = SnapshotRejected(409, "term 7 is over")
-    receiving = Receiver(refuses=no) if when == "at the offer" else Receiver(refuses_chunk=no)
+async def test_sender_gets_rejection_before_stream_ends(when: str) -> None:
+    rejection = SnapshotRejected(409, "term 7 is over")
+    receiving = Receiver(refuses=rejection) if when == "at the offer" else Receiver(refuses_chunk=rejection)
     async with pair(receiving) as (sender, _):
         with pytest.raises(SnapshotTransferError, match=r"rejected by n1 \(409\): term 7 is over"):
             await sender.send_snapshot(N1, OFFER, endless())
     assert receiving.ends == ([] if when == "at the offer" else ["given up"])
 
 
-async def test_a_node_of_another_cluster_is_refused() -> None:
+async def test_snapshot_from_another_cluster_is_rejected() -> None:
     receiving = Receiver()
     async with pair(receiving, cluster="c2") as (sender, _):
         with pytest.raises(SnapshotTransferError, match=r"403.*n1 belongs to cluster c1, not c2"):
@@ -80,7 +80,7 @@ async def test_a_node_of_another_cluster_is_refused() -> None:
         (hello(node="n9"), "doesn't accept n9"),
     ],
 )
-async def test_strangers_are_refused(said: Hello, reason: str) -> None:
+async def test_snapshot_with_wrong_sender_or_receiver_is_rejected_with_403(said: Hello, reason: str) -> None:
     receiving = Receiver()
     async with pair(receiving) as (_, address):
         status, text = await post(address, SnapshotStreamEncoder().encode_preamble(said, OFFER))
@@ -98,14 +98,14 @@ async def post(address: str, body: bytes | AsyncIterator[bytes]) -> tuple[int, s
 
 
 @pytest.mark.parametrize("body", [b"", b"GET / HTTP/1.1\r\n\r\n", bytes(100), b"\xff" * 100])
-async def test_garbage_is_refused(body: bytes) -> None:
+async def test_garbage_snapshot_body_is_rejected_with_400(body: bytes) -> None:
     receiving = Receiver()
     async with pair(receiving) as (_, address):
         assert (await post(address, body))[0] == 400
     assert receiving.offers == []
 
 
-async def test_one_without_its_end_is_not_finished() -> None:
+async def test_stream_without_end_record_is_aborted_with_400() -> None:
     receiving = Receiver()
     encoder = SnapshotStreamEncoder()
     body = encoder.encode_preamble(hello(), OFFER) + encoder.encode_chunks(CHUNKS)
@@ -115,14 +115,14 @@ async def test_one_without_its_end_is_not_finished() -> None:
     assert receiving.ends == ["given up"]
 
 
-async def test_a_damaged_one_is_not_finished() -> None:
+async def test_corrupt_stream_is_aborted_with_400() -> None:
     async def body() -> AsyncIterator[bytes]:
         encoder = SnapshotStreamEncoder()
         yield encoder.encode_preamble(hello(), OFFER) + encoder.encode_chunks(CHUNKS)
         await until(lambda: receiving.chunks == CHUNKS)
-        damaged = bytearray(encoder.encode_end())
-        damaged[-1] ^= 1
-        yield bytes(damaged)
+        corrupt = bytearray(encoder.encode_end())
+        corrupt[-1] ^= 1
+        yield bytes(corrupt)
 
     receiving = Receiver()
     async with pair(receiving) as (_, address):
@@ -136,7 +136,7 @@ class Broken(Exception):
     pass
 
 
-async def test_what_the_sender_meets_ends_it_on_both_sides() -> None:
+async def test_chunk_source_error_aborts_transfer_on_both_sides() -> None:
     async def failing() -> AsyncIterator[Sequence[bytes]]:
         yield [b"one"]
         await until(lambda: receiving.chunks)
@@ -150,7 +150,7 @@ async def test_what_the_sender_meets_ends_it_on_both_sides() -> None:
     assert receiving.ends == ["given up"]
 
 
-async def test_one_that_stops_coming_is_given_up() -> None:
+async def test_stalled_stream_is_aborted_with_408() -> None:
     async def stuck() -> AsyncIterator[bytes]:
         encoder = SnapshotStreamEncoder()
         yield encoder.encode_preamble(hello(), OFFER) + encoder.encode_chunks(CHUNKS)
@@ -163,17 +163,17 @@ async def test_one_that_stops_coming_is_given_up() -> None:
     assert receiving.ends == ["given up"]
 
 
-async def test_a_receiver_that_takes_nothing_is_given_up() -> None:
+async def test_sender_times_out_when_receiver_never_reads() -> None:
     async def nothing() -> AsyncIterator[Sequence[bytes]]:
         await asyncio.Event().wait()
         yield []
 
-    async def deaf(reader: object, writer: asyncio.StreamWriter) -> None:
+    async def never_read(reader: object, writer: asyncio.StreamWriter) -> None:
         await gone.wait()
         writer.close()
 
     gone = asyncio.Event()
-    server = await asyncio.start_server(deaf, "127.0.0.1", 0)
+    server = await asyncio.start_server(never_read, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     async with pair(Receiver()) as (sender, _), asyncio.timeout(DEADLINE_S):
         moved(sender, N1, f"127.0.0.1:{port}")
@@ -185,14 +185,14 @@ async def test_a_receiver_that_takes_nothing_is_given_up() -> None:
     await server.wait_closed()
 
 
-async def test_a_receiver_that_never_answers_is_given_up() -> None:
+async def test_sender_times_out_when_receiver_never_responds() -> None:
     receiving = Receiver(hangs=True)
     async with pair(receiving) as (sender, _):
         with pytest.raises(SnapshotTransferError, match="no progress"):
             await sender.send_snapshot(N1, OFFER, given())
 
 
-async def test_nobody_there() -> None:
+async def test_unreachable_receiver_raises_transfer_error_with_address() -> None:
     receiving = Receiver()
     async with pair(receiving) as (sender, _):
         moved(sender, N1, "127.0.0.1:1")
@@ -200,8 +200,10 @@ async def test_nobody_there() -> None:
             await sender.send_snapshot(N1, OFFER, given())
 
 
-async def test_what_was_received_is_freed_when_the_connection_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may be most of a large store, and nodes seldom collect garbage."""
+async def test_partial_snapshot_is_freed_on_disconnect_without_garbage_collection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A partial snapshot may be most of a large store, and nodes rarely collect garbage."""
     receiving = Receiver()
     parts = weakref.WeakSet[Any]()
 

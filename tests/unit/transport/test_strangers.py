@@ -1,4 +1,4 @@
-"""Connections at the peer port that never say who they are."""
+"""Tests for the limit on unidentified connections to the peer port."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from tests.support.transport.nodes import NOWHERE, Node
 from tests.support.waiting import until
 
 
-async def test_strangers_keep_no_peer_out_and_are_few() -> None:
+async def test_excess_unidentified_connections_are_evicted_and_do_not_block_peers() -> None:
     one = Node("n1", {"n2": NOWHERE})
     two = Node("n2", {"n1": NOWHERE})
     await one.network.start()
-    strangers = [
+    unidentified = [
         await asyncio.open_connection("127.0.0.1", one.port) for _ in range(MAX_UNIDENTIFIED_CONNECTIONS + 10)
     ]
     async with asyncio.timeout(1):
-        for reader, _ in strangers[:10]:
+        for reader, _ in unidentified[:10]:
             with suppress(ConnectionResetError):
                 assert await reader.read() == b""
-    assert not strangers[-1][0].at_eof()
+    assert not unidentified[-1][0].at_eof()
     await two.network.start()
     one.set_peers(two)
     two.set_peers(one)
@@ -31,6 +31,6 @@ async def test_strangers_keep_no_peer_out_and_are_few() -> None:
     ]
     assert one.connected()
     assert one.lost == []
-    for _, writer in (*strangers, *more):
+    for _, writer in (*unidentified, *more):
         writer.close()
     await asyncio.gather(one.network.close(), two.network.close())

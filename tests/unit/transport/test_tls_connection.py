@@ -1,4 +1,4 @@
-"""A TLS connection in memory: whatever arrives, and in whichever pieces, it passes on the data or fails."""
+"""Tests for TlsConnection in memory, with fragmented, invalid and large data."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class Below:
 
 
 class Above(asyncio.Protocol):
-    """Keeps what it receives, and stays open when the other end has finished."""
+    """A protocol that records received data, and stays open after EOF."""
 
     def __init__(self) -> None:
         self.received = bytearray()
@@ -78,7 +78,7 @@ class Above(asyncio.Protocol):
 
 
 class End:
-    """The server's end of a connection, with everything around it."""
+    """A server-side TlsConnection with a fake transport, protocol and handshake callbacks."""
 
     def __init__(self) -> None:
         self.below = Below()
@@ -103,14 +103,14 @@ class End:
         pass
 
     def taken(self) -> bytes:
-        """What it has sent since the last call."""
+        """Return the bytes sent since the last call."""
         data = bytes(self.below.sent)
         self.below.sent.clear()
         return data
 
 
 class Client:
-    """The other end. It has sent its first message."""
+    """A TLS client that has already written its ClientHello."""
 
     def __init__(self) -> None:
         self._incoming = ssl.MemoryBIO()
@@ -146,7 +146,7 @@ class Client:
 
 
 def deliver(data: bytes, to: End, sizes: Iterable[int]) -> None:
-    """In pieces of ``sizes``, and then the rest."""
+    """Deliver ``data`` in chunks of ``sizes``, followed by the remainder."""
     for size in sizes:
         if data[:size]:
             to.tls.data_received(data[:size])
@@ -156,7 +156,7 @@ def deliver(data: bytes, to: End, sizes: Iterable[int]) -> None:
 
 
 def connected() -> tuple[Client, End]:
-    """A client and a server."""
+    """Return a client and a server that have completed the handshake."""
     client = Client()
     server = End()
     while any(data := (client.taken(), server.taken())):
@@ -171,11 +171,11 @@ PIECES = st.lists(st.integers(1, 20_000), max_size=20)
 
 @examples(20)
 @given(st.lists(st.integers(0, LARGE), min_size=1, max_size=3), PIECES)
-def test_data_arrives_whole_in_whatever_pieces(lengths: list[int], sizes: list[int]) -> None:
+def test_data_and_eof_arrive_intact_regardless_of_fragmentation(lengths: list[int], sizes: list[int]) -> None:
     client, server = connected()
     data = [bytes([number]) * length for number, length in enumerate(lengths)]
-    for each in data:
-        client.write(each)
+    for payload in data:
+        client.write(payload)
     client.write_eof()
     deliver(client.taken(), server, sizes)
     assert server.above.received == b"".join(data)
@@ -189,7 +189,9 @@ def test_data_arrives_whole_in_whatever_pieces(lengths: list[int], sizes: list[i
 
 @examples(100)
 @given(st.binary(min_size=1), PIECES, st.booleans())
-def test_garbage_is_refused(garbage: bytes, sizes: list[int], looks_like_tls: bool) -> None:
+def test_garbage_is_not_delivered_and_plaintext_client_gets_tls_hint(
+    garbage: bytes, sizes: list[int], looks_like_tls: bool
+) -> None:
     server = End()
     deliver(b"\x16\x03\x01" + garbage if looks_like_tls else b"G" + garbage, server, sizes)
     if not looks_like_tls:
@@ -198,7 +200,7 @@ def test_garbage_is_refused(garbage: bytes, sizes: list[int], looks_like_tls: bo
     assert not server.above.received
 
 
-def test_a_client_that_has_reset_its_connection_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_handshake_on_reset_socket_aborts_without_raising(monkeypatch: pytest.MonkeyPatch) -> None:
     """An error would keep the listener from continuing the handshakes of all other clients."""
 
     def write_eof() -> None:
@@ -212,7 +214,9 @@ def test_a_client_that_has_reset_its_connection_is_refused(monkeypatch: pytest.M
 
 @examples(30)
 @given(st.integers(0, 10_000), st.integers(1, 255), st.booleans())
-def test_damaged_data_ends_the_connection(place: int, change: int, within_handshake: bool) -> None:
+def test_corrupt_tls_data_is_not_delivered_to_protocol(
+    place: int, change: int, within_handshake: bool
+) -> None:
     client, server = (Client(), End()) if within_handshake else connected()
     if not within_handshake:
         client.write(b"x" * 1000)
@@ -226,15 +230,16 @@ def test_damaged_data_ends_the_connection(place: int, change: int, within_handsh
 
 
 @pytest.mark.parametrize("closes_at_once", [False, True])
-async def test_a_large_write_is_encrypted_in_several_passes(closes_at_once: bool) -> None:
-    """Meanwhile its protocol is told to wait, and later writes stay behind it."""
+async def test_large_write_is_encrypted_in_batches_with_backpressure_and_in_order(
+    closes_at_once: bool,
+) -> None:
     client, server = connected()
     data = [random.randbytes(size) for size in (3 << 20, 5, 1 << 20, 7)]
     server.tls.writelines(data[:3])
     server.tls.write(data[3])
     assert len(server.below.sent) < 2 << 20
     assert server.tls.get_write_buffer_size() == sum(map(len, data)) - (1 << 20)
-    server.tls.pause_writing()  # the socket is full for a moment
+    server.tls.pause_writing()  # the socket buffer is briefly full
     server.tls.resume_writing()
     assert server.above.flow == ["pause"]
     if closes_at_once:

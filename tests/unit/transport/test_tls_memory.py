@@ -1,4 +1,4 @@
-"""A closed TLS connection doesn't wait for the garbage collector to free OpenSSL's memory."""
+"""Tests that a closed TLS connection frees OpenSSL's memory without garbage collection."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from unittest.mock import Mock
 from raftkv.transport.tls.connection import TlsConnection
 
 
-def test_a_lost_connection_frees_its_tls_state() -> None:
+def test_lost_connection_frees_ssl_object_immediately() -> None:
     connection = TlsConnection(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), Mock())
     connection.connection_made(Mock())
     state = weakref.ref(connection.get_extra_info("ssl_object"))

@@ -1,4 +1,4 @@
-"""A web page that a browser has open can't use the peer port, whatever it sends there."""
+"""Tests for rejecting browser and client API requests on the peer port."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PAGES = [
 
 
 @pytest.mark.parametrize("headers", PAGES, ids=str)
-async def test_every_request_of_a_page_is_rejected(headers: dict[str, str]) -> None:
+async def test_browser_requests_to_peer_port_are_rejected_with_403(headers: dict[str, str]) -> None:
     receiver = Receiver()
     async with pair(receiver) as (_, address), aiohttp.ClientSession(f"http://{address}") as session:
         for method, path in (("POST", SNAPSHOT_PATH), ("GET", LINK_PATH), ("GET", "/"), ("OPTIONS", "/x")):
@@ -31,7 +31,7 @@ async def test_every_request_of_a_page_is_rejected(headers: dict[str, str]) -> N
     assert receiver.offers == []
 
 
-async def test_a_client_on_the_wrong_port_is_told_so() -> None:
+async def test_client_request_to_peer_port_gets_404_with_port_hint() -> None:
     async with (
         pair(Receiver()) as (_, address),
         aiohttp.ClientSession(f"http://{address}") as session,

@@ -1,4 +1,4 @@
-"""What a check may cost: time for big legal histories, and an end to those that would take for ever."""
+"""Tests for the linearizability checker's speed, and its time and memory limits."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ def busy(
     seed: int = 1,
     deletes: bool = True,
 ) -> History:
-    """A legal history of clients that always have one request under way."""
+    """Generate a linearizable history of concurrent clients, each with one request at a time."""
     random = Random(seed)
     machine = Machine()
-    began = [(random.random(), client) for client in range(clients)]  # (call of its next request, client)
+    next_calls = [(random.random(), client) for client in range(clients)]  # (call time, client)
     planned: list[tuple[float, float, float, int, Action]] = []  # (effect, call, end, client, action)
     for number in range(size):
-        began.sort()
-        call, client = began.pop(0)
+        next_calls.sort()
+        call, client = next_calls.pop(0)
         key = b"k%d" % random.randrange(keys)
         value = b"%d" % number
         actions: list[Action] = [Put(key, value), Put(key, value), Get(key), Get(key), Get(key)]
@@ -45,74 +45,74 @@ def busy(
         effect = call + random.random()
         end = effect + random.random()
         planned.append((effect, call, end, client, action))
-        began.append((end + random.random() * pause_s, client))
-    made: History = []
+        next_calls.append((end + random.random() * pause_s, client))
+    operations: History = []
     for _, call, end, client, action in sorted(planned, key=lambda plan: plan[0]):
         result: Result = machine.do(action)
         if random.random() < lost:
-            made.append(Operation(f"c{client}", action, call, LOST, RecordedOutcome.UNKNOWN))
+            operations.append(Operation(f"c{client}", action, call, LOST, RecordedOutcome.UNKNOWN))
         else:
-            made.append(Operation(f"c{client}", action, call, end, RecordedOutcome.OK, result))
-    return made
+            operations.append(Operation(f"c{client}", action, call, end, RecordedOutcome.OK, result))
+    return operations
 
 
 @pytest.mark.parametrize("seed", spread([1, 2], 2))
 @pytest.mark.parametrize("lost", [0.0, 0.05, 0.3])
-def test_2000_operations_of_50_clients_on_one_key(lost: float, seed: int) -> None:
-    made = busy(50, 2000, 1, lost=lost, seed=seed)
-    began = time.process_time()
-    assert check(made)
-    assert time.process_time() - began < MAX_CHECK_S
+def test_2000_operations_by_50_clients_are_checked_within_cpu_budget(lost: float, seed: int) -> None:
+    operations = busy(50, 2000, 1, lost=lost, seed=seed)
+    started = time.process_time()
+    assert check(operations)
+    assert time.process_time() - started < MAX_CHECK_S
 
 
-def test_without_revisions_a_tenth_of_that_at_a_time() -> None:
-    made = [replace(o, result=without_revisions(o.result)) for o in busy(50, 2000, 1, pause_s=10)]
+def test_low_concurrency_history_without_revisions_is_checked_within_cpu_budget() -> None:
+    operations = [replace(o, result=without_revisions(o.result)) for o in busy(50, 2000, 1, pause_s=10)]
     for model in (KeyValue(), Register()):
-        began = time.process_time()
-        assert linearizability.check(made, model)
-        assert time.process_time() - began < MAX_CHECK_S
+        started = time.process_time()
+        assert linearizability.check(operations, model)
+        assert time.process_time() - started < MAX_CHECK_S
 
 
 @pytest.mark.parametrize("seed", spread([1, 2, 3], 3))
 @pytest.mark.parametrize("lost", [0.0, 0.3])
-def test_a_register_with_distinct_values_needs_no_backtracking(lost: float, seed: int) -> None:
-    made = busy(50, 2000, 1, lost=lost, seed=seed, deletes=False)
-    made = [replace(o, result=without_revisions(o.result)) for o in made]
-    assert linearizability.check(made, Register(), cache_bytes=1)
+def test_register_history_with_distinct_values_passes_without_state_cache(lost: float, seed: int) -> None:
+    operations = busy(50, 2000, 1, lost=lost, seed=seed, deletes=False)
+    operations = [replace(o, result=without_revisions(o.result)) for o in operations]
+    assert linearizability.check(operations, Register(), cache_bytes=1)
 
 
 @pytest.mark.deep
-def test_long_histories() -> None:
-    """What is kept of an operation must not grow with the history: bits of all the others would."""
-    made = busy(20, 20_000, 2, lost=0.01)
-    began = time.process_time()
-    assert check(made)
-    assert time.process_time() - began < 5 * MAX_CHECK_S
+def test_20000_operations_are_checked_within_cpu_budget() -> None:
+    """Per-operation state must not grow with the history, as a bitset of all operations would."""
+    operations = busy(20, 20_000, 2, lost=0.01)
+    started = time.process_time()
+    assert check(operations)
+    assert time.process_time() - started < 5 * MAX_CHECK_S
 
 
-def test_the_deadline_makes_it_unknown() -> None:
-    began = time.process_time()
+def test_verdict_is_undecided_when_time_limit_is_reached() -> None:
+    started = time.process_time()
     verdict = linearizability.check(hopeless(), Register(), timeout_s=0.2)
     assert verdict.result is CheckResult.UNDECIDED
     assert not verdict, "unknown is no pass"
     assert "time limit" in verdict.reason
     assert verdict.culprits
-    assert time.process_time() - began < 5
+    assert time.process_time() - started < 5
 
 
-def test_memory_is_bounded() -> None:
+def test_verdict_is_undecided_when_memory_limit_is_reached() -> None:
     verdict = linearizability.check(hopeless(), Register(), cache_bytes=1 << 20)
     assert verdict.result is CheckResult.UNDECIDED
     assert "memory" in verdict.reason
 
 
-def test_no_state_is_tried_twice() -> None:
+def test_search_over_twelve_concurrent_puts_finds_violation_before_timeout() -> None:
     """Twelve concurrent puts have 12! orders, but only 12 * 2^12 states."""
-    made = [*hopeless()[:12], hopeless()[-1]]
-    assert linearizability.check(made, Register(), timeout_s=20).result is CheckResult.NOT_LINEARIZABLE
+    operations = [*hopeless()[:12], hopeless()[-1]]
+    assert linearizability.check(operations, Register(), timeout_s=20).result is CheckResult.NOT_LINEARIZABLE
 
 
-def test_the_first_bad_key_ends_it() -> None:
+def test_violation_on_one_key_is_found_despite_intractable_other_key() -> None:
     bad = Operation("c", Get(b"b"), 0, 1, RecordedOutcome.OK, ReadResult(None, None))
-    made = [*hopeless(), bad, put("c", "b=1", 2, 3), replace(bad, call=4, end=5)]
-    assert linearizability.check(made, Register(), timeout_s=60).result is CheckResult.NOT_LINEARIZABLE
+    operations = [*hopeless(), bad, put("c", "b=1", 2, 3), replace(bad, call=4, end=5)]
+    assert linearizability.check(operations, Register(), timeout_s=60).result is CheckResult.NOT_LINEARIZABLE

@@ -1,5 +1,7 @@
-"""Histories made from the real machine with random overlap must pass; with one answer changed, the checkers
-must agree with a search through all permutations, which is slow, short and plainly right.
+"""Property tests for the history checkers.
+
+Histories generated from the real state machine must pass. With one result mutated, the checkers must agree
+with a brute-force search of all permutations.
 """
 
 from __future__ import annotations
@@ -39,11 +41,11 @@ from tests.support.verify.notation import LOST
 CHECKED = examples(400)
 
 
-# -- making them -------------------------------------------------------------------------------------------
+# -- history mutation --
 
 
 def changed(random: Random, result: Result) -> Result:
-    """Another answer to the same question."""
+    """Return a randomly altered result for the same request."""
     shift = random.choice((-2, -1, 1, 2))
 
     def other(number: int | None) -> int:
@@ -80,27 +82,27 @@ def changed(random: Random, result: Result) -> Result:
     raise AssertionError(result)
 
 
-def mutated(random: Random, made: History) -> History:
-    """One answer changed."""
-    places = [place for place, o in enumerate(made) if o.result is not None]
+def mutated(random: Random, operations: History) -> History:
+    """Return the history with one result altered."""
+    places = [place for place, o in enumerate(operations) if o.result is not None]
     if not places:
-        return made
+        return operations
     place = random.choice(places)
-    operation = made[place]
+    operation = operations[place]
     assert operation.result is not None
     result = changed(random, operation.result)
     if isinstance(result, WriteResult) and isinstance(operation.action, Delete):
         result = DeleteResult(1, result.revision)
-    return [*made[:place], replace(operation, result=result), *made[place + 1 :]]
+    return [*operations[:place], replace(operation, result=result), *operations[place + 1 :]]
 
 
-# -- the plain truth ---------------------------------------------------------------------------------------
+# -- brute-force oracle --
 
 
-def explained(made: History, fits: Callable[[tuple[Operation, ...]], bool]) -> bool:
-    """Whether some order of the answered operations and some of the others, allowed by their times, fits."""
-    answered = [o for o in made if o.outcome is RecordedOutcome.OK]
-    others = [o for o in made if o.outcome is RecordedOutcome.UNKNOWN]
+def explained(operations: History, fits: Callable[[tuple[Operation, ...]], bool]) -> bool:
+    """Return whether the completed operations, plus any unknown ones, fit in some real-time order."""
+    answered = [o for o in operations if o.outcome is RecordedOutcome.OK]
+    others = [o for o in operations if o.outcome is RecordedOutcome.UNKNOWN]
     return any(
         fits(order)
         for size in range(len(others) + 1)
@@ -115,10 +117,10 @@ def fits_machine(order: tuple[Operation, ...]) -> bool:
     return all(_same(machine.do(o.action), o.result) for o in order)
 
 
-def _same(truth: Result, told: Result | None) -> bool:
-    if isinstance(truth, WriteResult) and isinstance(told, WriteResult) and told.version is None:
-        return truth.revision == told.revision
-    return told is None or truth == told
+def _same(expected: Result, observed: Result | None) -> bool:
+    if isinstance(expected, WriteResult) and isinstance(observed, WriteResult) and observed.version is None:
+        return expected.revision == observed.revision
+    return observed is None or expected == observed
 
 
 def fits_model(model: Model) -> Callable[[tuple[Operation, ...]], bool]:
@@ -134,7 +136,7 @@ def fits_model(model: Model) -> Callable[[tuple[Operation, ...]], bool]:
     return fits
 
 
-# -- the tests ---------------------------------------------------------------------------------------------
+# -- tests --
 
 
 @pytest.mark.deep
@@ -146,40 +148,48 @@ def fits_model(model: Model) -> Callable[[tuple[Operation, ...]], bool]:
     st.sampled_from((0, 0.1, 0.4)),
     st.floats(0, 12),
 )
-def test_legal_histories_pass(seed: int, size: int, keys: int, lost: float, overlap: float) -> None:
-    made = history(Random(seed), size, keys=keys, lost=lost, overlap=overlap)
-    verdict = check(made)
+def test_generated_valid_histories_pass_with_and_without_revisions(
+    seed: int, size: int, keys: int, lost: float, overlap: float
+) -> None:
+    operations = history(Random(seed), size, keys=keys, lost=lost, overlap=overlap)
+    verdict = check(operations)
     assert verdict, verdict.reason
-    stripped = [replace(o, result=without_revisions(o.result)) for o in made]
+    stripped = [replace(o, result=without_revisions(o.result)) for o in operations]
     assert linearizability.check(stripped), "less was observed, and that refused"
 
 
 @CHECKED
 @given(st.integers(0, 2**32), st.integers(1, 6), st.integers(1, 2), st.floats(0, 4))
-def test_one_answer_changed(seed: int, size: int, keys: int, overlap: float) -> None:
+def test_checkers_agree_with_brute_force_on_mutated_history(
+    seed: int, size: int, keys: int, overlap: float
+) -> None:
     random = Random(seed)
-    made = mutated(random, history(random, size, keys=keys, lost=0, overlap=overlap))
-    truth = explained(made, fits_machine)
-    assert bool(check(made)) is truth
-    assert bool(revisions.check(made)) is truth, "where all is answered, revisions tell it all"
+    operations = mutated(random, history(random, size, keys=keys, lost=0, overlap=overlap))
+    truth = explained(operations, fits_machine)
+    assert bool(check(operations)) is truth
+    assert bool(revisions.check(operations)) is truth, "where all is answered, revisions tell it all"
 
 
 @CHECKED
 @given(st.integers(0, 2**32), st.integers(1, 5), st.floats(0, 4))
-def test_one_answer_changed_where_others_were_lost(seed: int, size: int, overlap: float) -> None:
+def test_history_with_lost_responses_passes_if_brute_force_accepts(
+    seed: int, size: int, overlap: float
+) -> None:
     random = Random(seed)
-    made = mutated(random, history(random, size, keys=1, lost=0.4, overlap=overlap))
-    if explained(made, fits_machine):
-        verdict = check(made)
+    operations = mutated(random, history(random, size, keys=1, lost=0.4, overlap=overlap))
+    if explained(operations, fits_machine):
+        verdict = check(operations)
         assert verdict, verdict.reason
 
 
 @CHECKED
 @given(st.integers(0, 2**32), st.integers(1, 6), st.floats(0, 5))
 @example(4340, 5, 1.0)  # a put of the current value overlaps a deletion
-def test_a_register_is_searched_exactly(seed: int, size: int, overlap: float) -> None:
+def test_register_checker_agrees_with_brute_force_on_random_history(
+    seed: int, size: int, overlap: float
+) -> None:
     random = Random(seed)
-    made: History = []
+    operations: History = []
     for moment in range(size):
         value = b"%d" % random.randrange(3)
         seen = b"%d" % random.randrange(3)
@@ -198,8 +208,10 @@ def test_a_register_is_searched_exactly(seed: int, size: int, overlap: float) ->
         end = moment + random.random() * overlap
         is_lost = random.random() < 0.2
         outcome = RecordedOutcome.UNKNOWN if is_lost else RecordedOutcome.OK
-        made.append(
+        operations.append(
             Operation("c", action, call, LOST if is_lost else end, outcome, None if is_lost else result)
         )
-    made = [o for o in made if o.outcome is RecordedOutcome.OK or not o.is_read_only]
-    assert bool(linearizability.check(made, Register())) is explained(made, fits_model(Register()))
+    operations = [o for o in operations if o.outcome is RecordedOutcome.OK or not o.is_read_only]
+    assert bool(linearizability.check(operations, Register())) is explained(
+        operations, fits_model(Register())
+    )

@@ -1,4 +1,4 @@
-"""Histories known to be good or bad, each for one reason. Bad ones say which checker must refuse them."""
+"""Tests for the revision and linearizability checkers, with handwritten valid and invalid histories."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ GOOD: dict[str, History] = {
     ],
 }
 
-# name -> (the history, whether revisions refuse it, whether the search of one key does)
+# name -> (history, rejected by the revision checker, rejected by the per-key search)
 BAD: dict[str, tuple[History, bool, bool]] = {
     "stale read": (
         [put("c1", "a=1", 0, 1, 1), put("c1", "a=2", 2, 3, 2), get("c2", "a=1", 4, 5, 1, mod=1)],
@@ -246,19 +246,19 @@ BAD: dict[str, tuple[History, bool, bool]] = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_good(name: str) -> None:
+def test_valid_history_passes_revision_and_linearizability_checks(name: str) -> None:
     for verdict in (revisions.check(GOOD[name]), linearizability.check(GOOD[name])):
         assert verdict.result is CheckResult.LINEARIZABLE, verdict.reason
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_bad(name: str) -> None:
+def test_invalid_history_is_rejected_by_expected_checkers(name: str) -> None:
     history, by_revisions, by_search = BAD[name]
     assert (not revisions.check(history), not linearizability.check(history)) == (by_revisions, by_search)
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_a_refusal_names_who_and_why(name: str) -> None:
+def test_failing_verdict_has_single_line_reason_and_offending_operations(name: str) -> None:
     history, by_revisions, by_search = BAD[name]
     verdicts = [revisions.check(history)] * by_revisions + [linearizability.check(history)] * by_search
     for verdict in verdicts:
@@ -303,7 +303,9 @@ def cas(client: str, expected: str, value: str, call: float, end: float, *, done
         (True, [put("c1", "a=1", 0, 1), delete("c1", "a", 2, LOST), get("c1", "a", 4, 5)]),
     ],
 )
-def test_register(good: bool, history: History) -> None:
+def test_register_model_accepts_only_linearizable_cas_and_delete_histories(
+    good: bool, history: History
+) -> None:
     assert bool(linearizability.check(history, Register())) is good
 
 
@@ -314,14 +316,13 @@ SHARED = [
 ]
 
 
-def test_others_write_other_keys() -> None:
-    """Their revisions are missing without a write that explains it, and only theirs may."""
+def test_revision_gaps_are_allowed_only_if_attributed_to_other_clients() -> None:
     assert not revisions.check(SHARED)
     assert revisions.check(SHARED, others={1, 3, 4, 6, 7, 8})
     assert "belong to no write" in revisions.check(SHARED, others={1, 3, 6, 7}).reason
 
 
 @pytest.mark.parametrize("theirs", [2, 5])
-def test_others_have_their_own_revisions(theirs: int) -> None:
-    """Neither an answered write nor one that was only seen may have them."""
+def test_write_with_revision_attributed_to_other_client_is_rejected(theirs: int) -> None:
+    """This applies to acknowledged writes, and to writes that were only observed by a read."""
     assert "another client's" in revisions.check(SHARED, others={1, 3, 4, 6, 7, theirs}).reason

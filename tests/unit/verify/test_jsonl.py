@@ -1,4 +1,4 @@
-"""Histories as JSON lines: out and back, and what is wrong with a line."""
+"""Tests for reading and writing histories as JSON Lines."""
 
 from __future__ import annotations
 
@@ -37,24 +37,24 @@ GOOD = {
 
 
 @given(st.integers(0, 2**32), st.integers(0, 30))
-def test_out_and_back(seed: int, size: int) -> None:
-    made = history(Random(seed), size, keys=3, lost=0.2, overlap=3)
-    assert read_history(write_history(made)) == made
+def test_history_is_unchanged_by_writing_and_reading(seed: int, size: int) -> None:
+    operations = history(Random(seed), size, keys=3, lost=0.2, overlap=3)
+    assert read_history(write_history(operations)) == operations
 
 
-def test_bytes_that_are_no_text_and_what_is_rare() -> None:
+def test_binary_data_conditions_cas_and_stale_reads_survive_round_trip() -> None:
     condition = Condition(ConditionKind.REVISION_NOT_IN, (3,))
-    made = [
+    operations = [
         Operation("c", Put(b"\xff", b"\x00\xfe", condition), 0, 1, RecordedOutcome.FAIL),
         Operation("c", Cas("ü\n".encode(), b"", b"2"), 0, 1, RecordedOutcome.OK, WriteResult()),
         Operation("c", Get(b"a", stale=True), 0, 1, RecordedOutcome.OK, ReadResult(Item(), 0)),
     ]
-    lines = list(write_history(made))
+    lines = list(write_history(operations))
     assert all(line.count("\n") == 1 for line in lines)
-    assert read_history(lines) == made
+    assert read_history(lines) == operations
 
 
-def test_a_line_as_a_person_writes_it() -> None:
+def test_handwritten_line_is_parsed_and_blank_lines_are_skipped() -> None:
     (operation,) = read_history(["\n", json.dumps(GOOD), ""])
     assert operation == Operation("c1", Put(b"a", b"1"), 0.5, 1.0, RecordedOutcome.OK, WriteResult(1, 1))
 
@@ -85,7 +85,7 @@ WRONG: list[tuple[dict[str, object], str]] = [
 
 
 @pytest.mark.parametrize(("change", "words"), WRONG)
-def test_a_wrong_line_is_named(change: dict[str, object], words: str) -> None:
+def test_invalid_field_error_includes_line_number_and_reason(change: dict[str, object], words: str) -> None:
     lines = [json.dumps(GOOD), json.dumps(GOOD | change)]
     with pytest.raises(BadHistory) as error:
         read_history(lines)
@@ -94,6 +94,6 @@ def test_a_wrong_line_is_named(change: dict[str, object], words: str) -> None:
 
 
 @pytest.mark.parametrize("line", ["{", "[]", "3", '"a"', "[" * 100_000])
-def test_what_is_no_object(line: str) -> None:
+def test_line_that_is_not_json_object_is_rejected(line: str) -> None:
     with pytest.raises(BadHistory, match=r"^line 1: "):
         read_history([line])

@@ -1,4 +1,4 @@
-"""The picture of a refused history."""
+"""Tests for the text and HTML reports of a non-linearizable history."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ STALE = [
 ]
 
 
-def test_text() -> None:
+def test_text_report_shows_reason_and_timeline_with_offenders_marked() -> None:
     assert report.render_text(STALE, revisions.check(STALE)).splitlines() == [
         "a response has revision 1, but 3 was returned before its call",
         "",
@@ -29,34 +29,34 @@ def test_text() -> None:
     ]
 
 
-def test_the_documentation_is_true() -> None:
+def test_documented_history_passes_and_documented_report_matches_output() -> None:
     blocks = DOCUMENT.split("```")[1::2]
     lines = next(block.removeprefix("json") for block in blocks if block.startswith("json"))
     assert check(read_history(lines.splitlines()))
     assert blocks[-1].lstrip("\n") == report.render_text(STALE, revisions.check(STALE))
 
 
-def test_text_of_a_search_shows_the_order() -> None:
+def test_search_report_shows_offenders_and_longest_valid_order() -> None:
     lines = report.render_text(STALE, linearizability.check(STALE)).splitlines()
     assert lines[0] == "key b'a': no order of its operations explains all results"
     assert [line.split()[1] for line in lines if line.startswith("!")] == ["c2", "c3"]
     assert lines[-2:] == ["the longest order that fits:", "  c1  put a=1  done @1"]
 
 
-def test_a_picture_is_small() -> None:
-    crowd: list[Operation] = [put(f"c{n}", f"a={n}{'x' * 100}", n, 1000, n + 1) for n in range(500)]
-    crowd.append(get("r", "a=nobody", 1001, 1002, 500, mod=500))
-    verdict = revisions.check(crowd)
-    lines = report.render_text(crowd, verdict).splitlines()
+def test_text_report_of_large_history_has_bounded_length_and_width() -> None:
+    history: list[Operation] = [put(f"c{n}", f"a={n}{'x' * 100}", n, 1000, n + 1) for n in range(500)]
+    history.append(get("r", "a=nobody", 1001, 1002, 500, mod=500))
+    verdict = revisions.check(history)
+    lines = report.render_text(history, verdict).splitlines()
     assert len(lines) <= report.MAX_SHOWN_OPERATIONS + 5
     assert max(map(len, lines)) < 200
 
 
-def test_html_is_escaped_and_whole() -> None:
+def test_html_report_is_escaped_and_has_one_row_per_operation() -> None:
     history = [put("<c1>", "a=<b>", 0, 1, 1), get("c2", "a=&", 2, 3, 1, mod=1)]
-    shown = report.render_html(history, revisions.check(history))
-    assert "<c1>" not in shown
-    assert "&lt;c1&gt;" in shown
-    assert "put a=&lt;b&gt;" in shown
-    assert shown.count("<tr>") == 2
-    assert "culprit" in shown
+    html = report.render_html(history, revisions.check(history))
+    assert "<c1>" not in html
+    assert "&lt;c1&gt;" in html
+    assert "put a=&lt;b&gt;" in html
+    assert html.count("<tr>") == 2
+    assert 'class="culprit"' in html

@@ -1,4 +1,4 @@
-"""Each group has its own feature level."""
+"""Tests for forwarding between groups with different feature levels."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from tests.support.virtual_time import MemoryLoop
 
 
 @pytest.mark.parametrize(("path", "field"), [("/v1/txn", "then"), ("/v1/batch", "ops")])
-def test_a_forwarded_operation_needs_the_level_of_its_owner(loop: MemoryLoop, path: str, field: str) -> None:
+def test_forwarded_operation_is_rejected_if_owner_feature_level_is_too_low(
+    loop: MemoryLoop, path: str, field: str
+) -> None:
     body = {field: [{"increment": {"key": KEY}}]}
     with next_release(Increment), closing(Groups(loop)) as groups:
         assert groups.ask(groups.home, "POST", path, body).status == 200

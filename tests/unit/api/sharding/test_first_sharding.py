@@ -1,4 +1,4 @@
-"""Requests that overlap the first sharding: at lagging nodes, and as retries."""
+"""Tests for requests that overlap the switch to a sharded store: lagging nodes and retries."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def counters(groups: Groups) -> list[int]:
 
 
 @pytest.mark.parametrize(("path", "field"), [("/v1/kv?start=a&end=l", "items"), ("/v1/queues", "queues")])
-def test_lagging_node_lists_all_groups(groups: Groups, path: str, field: str) -> None:
+def test_lagging_node_lists_keys_and_queues_of_all_groups(groups: Groups, path: str, field: str) -> None:
     for key in KEYS:
         groups.ask(groups.home, "PUT", f"/v1/kv/{key}", b"")
         groups.ask(groups.home, "POST", f"/v1/queues/{key}/jobs", {"value": ""})
@@ -67,7 +67,7 @@ def test_lagging_node_lists_all_groups(groups: Groups, path: str, field: str) ->
         assert len(groups.ask(node, "GET", path).json[field]) == 2
 
 
-def test_view_fails_after_first_sharding(groups: Groups) -> None:
+def test_range_view_opened_before_sharding_raises_shard_moved(groups: Groups) -> None:
     post(groups, groups.home, "/v1/batch", {"ops": INCREMENTS})
     view = groups.home.service.database.open_range(b"a", None)
     shard(groups)
@@ -77,7 +77,9 @@ def test_view_fails_after_first_sharding(groups: Groups) -> None:
 
 @pytest.mark.parametrize("key", [None, "once"])
 @pytest.mark.parametrize("repeats", [1, MAX_PART_OPERATIONS])
-def test_lagging_node_applies_whole_batch(groups: Groups, key: str | None, repeats: int) -> None:
+def test_lagging_node_applies_whole_batch_across_groups(
+    groups: Groups, key: str | None, repeats: int
+) -> None:
     shard(groups)
     lag(groups.home)
     results = post(groups, groups.home, "/v1/batch", {"ops": INCREMENTS * repeats}, key)["results"]
@@ -85,7 +87,7 @@ def test_lagging_node_applies_whole_batch(groups: Groups, key: str | None, repea
     assert counters(groups) == [repeats, repeats]
 
 
-def test_lagging_node_reads_whole_batch(groups: Groups) -> None:
+def test_lagging_node_reads_whole_batch_across_groups(groups: Groups) -> None:
     shard(groups)
     lag(groups.home)
     response = post(groups, groups.home, "/v1/batch", {"ops": [{"get": {"key": key}} for key in KEYS]})
@@ -112,7 +114,9 @@ def test_lagging_node_finds_lease_in_home_cluster(groups: Groups, method: str, s
         ("/v1/batch", {"ops": INCREMENTS * MAX_PART_OPERATIONS}, "revision"),
     ],
 )
-def test_retry_returns_first_result(groups: Groups, path: str, body: Any, field: str, move: bool) -> None:
+def test_retry_after_sharding_returns_original_result(
+    groups: Groups, path: str, body: Any, field: str, move: bool
+) -> None:
     first = post(groups, groups.home, path, body)[field]
     shard(groups, move=move)
     lag(groups.home)
@@ -120,7 +124,7 @@ def test_retry_returns_first_result(groups: Groups, path: str, body: Any, field:
         assert post(groups, node, path, body).get(field) == first
 
 
-def test_grant_is_retried_at_lagging_node(groups: Groups) -> None:
+def test_lease_grant_retried_on_lagging_node_returns_same_lease(groups: Groups) -> None:
     shard(groups)
     grant = {"ttl": "1h", "key": "a"}
     lease = post(groups, groups.home, "/v1/leases", grant)["lease"]
@@ -129,7 +133,7 @@ def test_grant_is_retried_at_lagging_node(groups: Groups) -> None:
     assert post(groups, groups.home, "/v1/leases", grant | {"ttl": "2h"})["code"] == "token_reused"
 
 
-def test_partly_applied_batch_is_not_applied_again(groups: Groups) -> None:
+def test_batch_partly_applied_before_sharding_is_not_applied_again(groups: Groups) -> None:
     half = MAX_PART_OPERATIONS // 2
     part = BatchCommand([Increment(key.encode(), 1) for key in KEYS] * half)
     groups.home.run(groups.home.service.database.execute(part, deadline=inf, idempotency_key="once"))
@@ -141,7 +145,7 @@ def test_partly_applied_batch_is_not_applied_again(groups: Groups) -> None:
     assert counters(groups) == [half, half]
 
 
-def test_new_cross_shard_write_is_not_applied(groups: Groups) -> None:
+def test_new_cross_shard_transaction_is_rejected_as_not_applied(groups: Groups) -> None:
     shard(groups, move=False)
     for node in (groups.home, groups.other):
         error = post(groups, node, "/v1/txn", {"then": INCREMENTS})

@@ -1,4 +1,7 @@
-"""The group that owns a key checks the end user. Nothing travels with the rights of a node."""
+"""Tests for access control of forwarded requests.
+
+The group that owns a key checks the end user. No request is forwarded with the permissions of a node.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,7 @@ def groups(loop: MemoryLoop, tmp_path: Path) -> Iterator[Groups]:
 
 @pytest.fixture
 def accounts(groups: Groups) -> Accounts:
-    """Both groups have them, and ``other`` has ``KEY``."""
+    """Create accounts in both groups, and move ``KEY`` to ``groups.other``."""
     accounts = create_accounts(groups.home)
     groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"v")
     groups.move("g2")
@@ -51,7 +54,7 @@ def accounts(groups: Groups) -> Accounts:
 
 
 def delete_tokens(node: RestNode, user: str) -> None:
-    """On this node only, as if the other group didn't know it yet."""
+    """Delete the user's tokens on this node only, as if the other group lagged behind."""
     accounts = node.service.database.accounts
     for token in accounts.iter_tokens():
         if token.user == user:
@@ -65,60 +68,63 @@ def open_to_all(node: RestNode) -> None:
 
 
 def show_certificate(monkeypatch: pytest.MonkeyPatch, node: RestNode, certificate: dict[str, Any]) -> None:
-    """From now on, all clients of ``node`` seem to have it."""
+    """Make every client of ``node`` appear to present ``certificate``."""
     with Connection(node) as client:
         client.request("GET", "/livez")
-        kind = type(node.connections[-1].transport)
-    original = kind.get_extra_info  # type: ignore[union-attr]
+        transport_type = type(node.connections[-1].transport)
+    original = transport_type.get_extra_info  # type: ignore[union-attr]
 
     def get_extra_info(transport: Any, name: str, default: Any = None) -> Any:
-        is_asked = name == "peercert" and any(each.transport is transport for each in node.connections)
-        return certificate if is_asked else original(transport, name, default)
+        if name == "peercert" and any(connection.transport is transport for connection in node.connections):
+            return certificate
+        return original(transport, name, default)
 
-    monkeypatch.setattr(kind, "get_extra_info", get_extra_info)
+    monkeypatch.setattr(transport_type, "get_extra_info", get_extra_info)
 
 
-def test_credentials_are_not_required_while_groups_have_none_for_each_other(loop: MemoryLoop) -> None:
-    """No later change of the accounts would reach the other groups, not even the one that undoes it."""
+def test_authentication_and_sharding_cannot_be_combined_without_root_token(loop: MemoryLoop) -> None:
+    """Otherwise no later account change would reach the other groups, not even disabling authentication."""
     groups = Groups(loop)
     with closing(groups):
         home = groups.home
         groups.ask(home, "PUT", "/v1/roles/admin", {"permissions": [{"actions": ["admin"]}]})
         groups.ask(home, "PUT", "/v1/users/ada", {"roles": ["admin"], "password": PASSWORD})
-        refused = groups.ask(home, "PUT", "/v1/credentials", {"required": True})
-        assert (refused.status, home.service.database.accounts.auth_required) == (400, False)
-        assert "--root-token-file" in refused.json["detail"]
+        rejected = groups.ask(home, "PUT", "/v1/credentials", {"required": True})
+        assert (rejected.status, home.service.database.accounts.auth_required) == (400, False)
+        assert "--root-token-file" in rejected.json["detail"]
         assert groups.ask(home, "PUT", "/v1/credentials", {"required": False}).status == 200
 
         home.run(home.service.database.accounts.set_auth_required(inf))  # as before the first group is added
         groups.headers = basic("ada", PASSWORD)
-        refused = groups.ask(home, "POST", "/v1/groups", {"name": "g3", "urls": [home.url]})
-        assert (refused.status, "--root-token-file" in refused.json["detail"]) == (400, True)
+        rejected = groups.ask(home, "POST", "/v1/groups", {"name": "g3", "urls": [home.url]})
+        assert (rejected.status, "--root-token-file" in rejected.json["detail"]) == (400, True)
 
 
-def test_the_owner_checks_the_token(groups: Groups, accounts: Accounts) -> None:
+def test_owning_group_validates_token_of_forwarded_request(groups: Groups, accounts: Accounts) -> None:
     groups.headers = accounts.headers["everywhere"]
-    assert [groups.ask(groups.home, *each).status for each in REQUESTS] == [200] * len(REQUESTS)
+    assert [groups.ask(groups.home, *request).status for request in REQUESTS] == [200] * len(REQUESTS)
     delete_tokens(groups.other, "everywhere")
-    assert [groups.ask(groups.home, *each).status for each in REQUESTS] == [401] * len(REQUESTS)
+    assert [groups.ask(groups.home, *request).status for request in REQUESTS] == [401] * len(REQUESTS)
     groups.headers = basic("everywhere", PASSWORD)
-    assert [groups.ask(groups.home, *each).status for each in REQUESTS] == [200] * len(REQUESTS)
+    assert [groups.ask(groups.home, *request).status for request in REQUESTS] == [200] * len(REQUESTS)
 
 
-def test_the_owner_checks_the_permissions(groups: Groups, accounts: Accounts) -> None:
+def test_owning_group_enforces_permissions_of_forwarded_request(groups: Groups, accounts: Accounts) -> None:
     groups.headers = accounts.headers["everywhere"]
     groups.other.run(groups.other.service.database.accounts.put_role("everywhere", [], deadline=inf))
-    assert [groups.ask(groups.home, *each).status for each in REQUESTS] == [403] * len(REQUESTS)
+    assert [groups.ask(groups.home, *request).status for request in REQUESTS] == [403] * len(REQUESTS)
 
 
-def test_the_home_cluster_checks_the_token(groups: Groups, accounts: Accounts) -> None:
+def test_home_cluster_validates_token_of_forwarded_admin_request(groups: Groups, accounts: Accounts) -> None:
     groups.headers = accounts.headers["admin"]
     delete_tokens(groups.home, "admin")
     assert groups.ask(groups.other, "GET", "/v1/users").status == 401
     assert groups.ask(groups.other, "POST", "/v1/moves").status == 401
 
 
-def test_the_load_is_read_as_the_user(groups: Groups, accounts: Accounts) -> None:
+def test_shard_load_omits_requests_of_group_that_rejects_user_token(
+    groups: Groups, accounts: Accounts
+) -> None:
     groups.headers = accounts.headers["reader"]
     groups.ask(groups.other, "GET", f"/v1/kv/{KEY}")
     delete_tokens(groups.other, "reader")
@@ -127,7 +133,7 @@ def test_the_load_is_read_as_the_user(groups: Groups, accounts: Accounts) -> Non
 
 
 @pytest.mark.parametrize(("method", "waits_for"), [("GET", "read_barrier"), ("PUT", "propose")])
-def test_the_owner_checks_a_simple_request_whose_shard_has_just_moved(
+def test_new_owner_validates_token_when_shard_moves_mid_request(
     groups: Groups, accounts: Accounts, method: str, waits_for: str
 ) -> None:
     path = f"/v1/kv/{KEY}"
@@ -142,7 +148,7 @@ def test_the_owner_checks_a_simple_request_whose_shard_has_just_moved(
         assert client.reply().status == 401
 
 
-def test_the_owner_ends_a_watch_with_its_token(groups: Groups, accounts: Accounts) -> None:
+def test_forwarded_watch_ends_when_owning_group_deletes_token(groups: Groups, accounts: Accounts) -> None:
     stream = Stream(groups.home, f"?key={KEY}", accounts.headers["watcher"])
     assert stream.event()["event"] == "progress"
     delete_tokens(groups.other, "watcher")
@@ -151,17 +157,17 @@ def test_the_owner_ends_a_watch_with_its_token(groups: Groups, accounts: Account
     stream.close()
 
 
-def test_a_node_passes_on_the_name_in_a_certificate(
+def test_forwarded_request_runs_as_user_named_in_client_certificate(
     groups: Groups, accounts: Accounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     show_certificate(monkeypatch, groups.home, {"subject": ((("commonName", "reader"),),)})
     groups.headers = []
-    assert [groups.ask(groups.home, *each).status for each in REQUESTS[:3]] == [200, 403, 403]
+    assert [groups.ask(groups.home, *request).status for request in REQUESTS[:3]] == [200, 403, 403]
     groups.other.run(groups.other.service.database.accounts.delete_user("reader", deadline=inf))
     assert groups.ask(groups.home, *REQUESTS[0]).status == 401
 
 
-def test_a_certificate_with_the_name_root_is_not_that_of_a_node(
+def test_client_certificate_named_root_gets_401_when_forwarded(
     groups: Groups, accounts: Accounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     show_certificate(monkeypatch, groups.home, {"subject": ((("commonName", "root"),),)})
@@ -174,7 +180,7 @@ def test_a_certificate_with_the_name_root_is_not_that_of_a_node(
     ("certificate", "status"),
     [({"subjectAltName": (("URI", NODE_URI),)}, 200), ({"subject": ((("commonName", "admin"),),)}, 503)],
 )
-def test_only_the_certificate_of_a_node_needs_no_quorum_after_a_start(
+def test_only_node_certificate_authenticates_without_quorum_at_startup(
     groups: Groups,
     accounts: Accounts,
     monkeypatch: pytest.MonkeyPatch,
@@ -183,13 +189,14 @@ def test_only_the_certificate_of_a_node_needs_no_quorum_after_a_start(
 ) -> None:
     service = groups.home.service
     show_certificate(monkeypatch, groups.home, certificate)
-    service.staleness, service.barrier_error = None, NoQuorum("no leader")
+    service.staleness = None
+    service.barrier_error = NoQuorum("no leader")
     monkeypatch.setattr(service.database.accounts, "_is_initial_catch_up_done", False)
     groups.headers = []
     assert groups.ask(groups.home, "GET", "/openapi.json").status == status
 
 
-def test_the_certificate_of_a_node_does_not_replace_that_of_the_client(
+def test_forwarding_node_certificate_does_not_satisfy_client_cert_auth(
     groups: Groups, accounts: Accounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the owner has ``--client-cert-auth``."""
@@ -203,7 +210,7 @@ def test_the_certificate_of_a_node_does_not_replace_that_of_the_client(
 
 
 @pytest.mark.parametrize("proof", [[], [("Raftkv-Node-Token", "a guess")]])
-def test_only_nodes_are_believed_about_certificates(
+def test_certified_user_header_is_rejected_without_valid_node_token(
     groups: Groups, accounts: Accounts, proof: list[tuple[str, str]]
 ) -> None:
     groups.headers = [
@@ -215,18 +222,20 @@ def test_only_nodes_are_believed_about_certificates(
     assert groups.ask(groups.other, *REQUESTS[0]).status == 401
 
 
-def test_an_anonymous_request_stays_anonymous(
+def test_forwarded_anonymous_request_does_not_gain_node_credentials(
     groups: Groups, accounts: Accounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first group needs no credentials. Its nodes have the root token, and a user's name."""
+    """The home cluster allows anonymous access. Its nodes have the root token and a user's common name."""
     certificate = {"subjectAltName": (("URI", NODE_URI),), "subject": ((("commonName", "admin"),),)}
     show_certificate(monkeypatch, groups.other, certificate)
     open_to_all(groups.home)
     groups.headers = []
-    assert [groups.ask(groups.home, *each).status for each in REQUESTS] == [401] * len(REQUESTS)
+    assert [groups.ask(groups.home, *request).status for request in REQUESTS] == [401] * len(REQUESTS)
 
 
-def test_only_administrators_make_the_calls_of_moves(groups: Groups, accounts: Accounts) -> None:
+def test_shard_move_rpc_accepts_root_and_rejects_non_admin_callers(
+    groups: Groups, accounts: Accounts
+) -> None:
     call = ("POST", "/v1/shards/calls", b"\x91\xa5state")
     forwarded = [*groups.as_forwarded(), ("Raftkv-Node-Token", ROOT_TOKEN)]
     for headers, status in (
@@ -239,7 +248,9 @@ def test_only_administrators_make_the_calls_of_moves(groups: Groups, accounts: A
         assert groups.ask(groups.other, *call).status == status
 
 
-def test_a_lease_of_another_shard_is_refused_at_once(groups: Groups, accounts: Accounts) -> None:
+def test_put_or_lock_with_lease_of_another_shard_fails_with_cross_shard(
+    groups: Groups, accounts: Accounts
+) -> None:
     groups.headers = accounts.headers["everywhere"]
     lease = groups.ask(groups.home, "POST", "/v1/leases", {"ttl": "1h", "key": "elsewhere"}).json["lease"]
     for node in (groups.home, groups.other):
@@ -247,33 +258,33 @@ def test_a_lease_of_another_shard_is_refused_at_once(groups: Groups, accounts: A
         assert groups.ask(node, "POST", f"/v1/locks/{KEY}", {"lease": lease}).json["code"] == "cross_shard"
 
 
-def test_a_batch_with_a_forbidden_key_changes_nothing(groups: Groups, accounts: Accounts) -> None:
+def test_cross_group_batch_with_forbidden_key_is_not_applied(groups: Groups, accounts: Accounts) -> None:
     groups.headers = accounts.headers["elsewhere"]
     batch = {"ops": [{"put": {"key": "other/1", "value": ""}}, *BATCH["ops"]]}
     assert groups.ask(groups.home, "POST", "/v1/batch", batch).json["outcome"] == "not_applied"
     assert groups.ask(groups.home, "GET", "/v1/kv/other/1").status == 404
 
 
-def test_limits_count_where_the_user_is_connected(groups: Groups, accounts: Accounts) -> None:
+def test_user_limits_apply_on_node_that_client_connects_to(groups: Groups, accounts: Accounts) -> None:
     groups.ask(groups.home, "PUT", "/v1/users/watcher", {"limits": {"watches": 1, "connections": 2}})
     groups.move("g2")
     watcher = accounts.headers["watcher"]
     streams = [Stream(node, f"?key={KEY}", watcher) for node in (groups.other, groups.home)]
-    assert [each.status for each in streams] == [200, 200]
+    assert [stream.status for stream in streams] == [200, 200]
     with Connection(groups.home) as client, Connection(groups.other) as direct:
-        assert [each.request("GET", f"/v1/kv/{KEY}", watcher).status for each in (client, direct)] == [
-            200
-        ] * 2
+        assert [
+            connection.request("GET", f"/v1/kv/{KEY}", watcher).status for connection in (client, direct)
+        ] == [200] * 2
         for path in (f"/v1/kv/{KEY}?wait=1s", f"/v1/watch?key={KEY}"):
             assert client.request("GET", path, watcher).json["code"] == "user_limit"
-        # A client can't pass for a node.
-        pretending = [*watcher, *groups.as_forwarded()]
-        assert direct.request("GET", f"/v1/kv/{KEY}?wait=1s", pretending).json["code"] == "user_limit"
+        # A client can't impersonate a node.
+        spoofed_headers = [*watcher, *groups.as_forwarded()]
+        assert direct.request("GET", f"/v1/kv/{KEY}?wait=1s", spoofed_headers).json["code"] == "user_limit"
     for stream in streams:
         stream.close()
 
 
-def test_requests_that_wait_leave_connections_for_other_requests_and_users(
+def test_forwarded_watches_and_polls_leave_capacity_for_other_users_and_writes(
     groups: Groups, accounts: Accounts
 ) -> None:
     others = groups.home.service.other_groups
@@ -282,8 +293,8 @@ def test_requests_that_wait_leave_connections_for_other_requests_and_users(
     key = f"/v1/kv/{KEY}"
     greedy = accounts.headers["watcher"]
     root = bearer(ROOT_TOKEN)
-    streams = [Stream(groups.home, f"?key={KEY}", each) for each in (greedy, greedy, greedy)]
-    assert [each.status for each in streams] == [200, 200, 429]
+    streams = [Stream(groups.home, f"?key={KEY}", headers) for headers in (greedy, greedy, greedy)]
+    assert [stream.status for stream in streams] == [200, 200, 429]
     with Connection(groups.home) as poll, Connection(groups.home) as client:
         assert client.request("GET", f"{key}?wait=1s", greedy).status == 429
         streams.append(Stream(groups.home, f"?key={KEY}", accounts.headers["everywhere"]))
@@ -296,7 +307,9 @@ def test_requests_that_wait_leave_connections_for_other_requests_and_users(
         stream.close()
 
 
-def test_both_groups_audit_the_user(groups: Groups, accounts: Accounts, tmp_path: Path) -> None:
+def test_forwarding_and_owning_groups_both_audit_end_user(
+    groups: Groups, accounts: Accounts, tmp_path: Path
+) -> None:
     def records(node: RestNode) -> list[dict[str, Any]]:
         path = tmp_path / node.service.cluster_id
         lines = path.read_text().split("\n")[:-1] if path.exists() else []

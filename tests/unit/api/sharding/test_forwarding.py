@@ -1,4 +1,4 @@
-"""Large responses of other groups are passed on piece by piece."""
+"""Tests for streaming large responses that are forwarded from another group."""
 
 from __future__ import annotations
 
@@ -17,49 +17,53 @@ VALUE = bytes(range(256)) * 4096
 
 @pytest.fixture
 def client(groups: Groups) -> Connection:
-    """Of the group that doesn't have the value."""
+    """Connect to the group that doesn't own the value."""
     groups.move("g2")
     groups.other.store.put(KEY.encode(), VALUE, None)
     return Connection(groups.home)
 
 
-def test_the_connection_can_be_used_again(client: Connection) -> None:
+def test_connection_is_reusable_after_large_forwarded_response(client: Connection) -> None:
     with client:
         assert [client.request("GET", f"/v1/kv/{KEY}").body == VALUE for _ in range(2)] == [True, True]
 
 
-def test_headers(groups: Groups, client: Connection) -> None:
+def test_forwarded_head_and_get_report_content_length_and_local_cluster_id(
+    groups: Groups, client: Connection
+) -> None:
     with client:
         replies = [client.request(method, f"/v1/kv/{KEY}") for method in ("HEAD", "GET")]
     expected = str(len(VALUE)), groups.home.service.cluster_id
-    assert [(each.headers["content-length"], each.headers["raftkv-cluster"]) for each in replies] == [
+    assert [(reply.headers["content-length"], reply.headers["raftkv-cluster"]) for reply in replies] == [
         expected
     ] * 2
 
 
-def test_no_error_becomes_a_part_of_the_value(
+def test_upstream_error_is_not_appended_to_partly_sent_value(
     groups: Groups, client: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     others: Any = groups.home.service.other_groups
     send = others.send
 
-    async def break_off() -> AsyncIterator[bytes]:
+    async def failing_chunks() -> AsyncIterator[bytes]:
         yield VALUE[:100]
         raise TimedOut("the other node has died")
 
-    async def send_and_break_off(*arguments: Any) -> Any:
-        return (await send(*arguments))._replace(chunks=break_off())
+    async def send_with_failing_body(*arguments: Any) -> Any:
+        return (await send(*arguments))._replace(chunks=failing_chunks())
 
-    monkeypatch.setattr(others, "send", send_and_break_off)
+    monkeypatch.setattr(others, "send", send_with_failing_body)
     with client:
         client.send(request_bytes("GET", f"/v1/kv/{KEY}"))
         assert b"".join(client.lines()).endswith(VALUE[:100])
 
 
-def test_packed_headers_are_those_of_the_node_that_was_asked(groups: Groups, client: Connection) -> None:
+def test_packed_headers_combine_local_cluster_id_with_owner_revision(
+    groups: Groups, client: Connection
+) -> None:
     with client:
         reply = client.request("GET", f"/v1/kv/{KEY}", [("Prefer", "raftkv-packed")])
-    found = unpack_headers(reply.headers)
+    headers = unpack_headers(reply.headers)
     assert [name for name in reply.headers if name.startswith("raftkv-")] == ["raftkv-packed"]
-    assert (found["raftkv-cluster"], found["raftkv-forwarded"]) == (groups.home.service.cluster_id, "g2")
-    assert (found["raftkv-revision"], reply.body) == (str(groups.other.store.revision), VALUE)
+    assert (headers["raftkv-cluster"], headers["raftkv-forwarded"]) == (groups.home.service.cluster_id, "g2")
+    assert (headers["raftkv-revision"], reply.body) == (str(groups.other.store.revision), VALUE)

@@ -1,4 +1,4 @@
-"""A watch that starts from a list's revision gets every later change, or an error."""
+"""Tests for the revision of a sharded list: a watch from there gets every later change, or an error."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node that hasn't applied yet that its group joined a store must not act as the whole store."""
+"""Tests for a node that hasn't yet applied its group's join, and so must not act as the whole store."""
 
 from __future__ import annotations
 
@@ -33,7 +33,9 @@ def fall_behind(groups: Groups, staleness_ms: float | None) -> None:
 
 
 @pytest.mark.parametrize("staleness_ms", [None, 50.0], ids=["just started", "lagging"])
-def test_a_token_is_deleted_in_the_home_cluster(groups: Groups, staleness_ms: float | None) -> None:
+def test_node_unaware_of_join_forwards_token_deletion_to_home_cluster(
+    groups: Groups, staleness_ms: float | None
+) -> None:
     groups.ask(groups.home, "PUT", "/v1/users/alice", {})
     token = groups.ask(groups.home, "POST", "/v1/tokens", {"user": "alice"}).json["id"]
     fall_behind(groups, staleness_ms)
@@ -41,7 +43,7 @@ def test_a_token_is_deleted_in_the_home_cluster(groups: Groups, staleness_ms: fl
     assert groups.home.service.database.accounts.get_token(token) is None
 
 
-def test_a_batch_reaches_the_group_of_its_keys(groups: Groups) -> None:
+def test_node_unaware_of_join_forwards_batch_to_owning_group(groups: Groups) -> None:
     fall_behind(groups, None)
     reply = groups.ask(groups.other, "POST", "/v1/batch", {"ops": [{"put": {"key": "k", "value": "v"}}]})
     assert list(reply.json["results"][0]) == ["put"]

@@ -1,4 +1,4 @@
-"""Watches of keys whose shard moves to another group."""
+"""Tests for watches of keys whose shard moves to another group."""
 
 from __future__ import annotations
 
@@ -20,13 +20,12 @@ from tests.support.state_machine.encoded import encode_put, encode_step
 from tests.support.virtual_time import MemoryLoop
 
 
-def test_a_watch_continues_where_the_shard_is_now(groups: Groups) -> None:
-    """It misses nothing, and repeats nothing."""
+def test_watch_resumes_across_shard_moves_without_gaps_or_duplicates(groups: Groups) -> None:
     groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"0")
     for number in range(30):  # the revisions of the groups differ
         groups.ask(groups.other, "PUT", f"/v1/kv/other{number}", b"")
     stream = Stream(groups.home, f"?key={KEY}&from=1")
-    at = ""
+    last_event_id = ""
     seen = []
     for number, owner in enumerate(["g2", "g1", "g2"], start=1):
         groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"%d" % number)
@@ -34,10 +33,12 @@ def test_a_watch_continues_where_the_shard_is_now(groups: Groups) -> None:
         groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"moved %d" % number)
         while not stream.is_closed():
             for event in stream.events():
-                at = event["id"]
+                last_event_id = event["id"]
                 seen += [event["value"]] if event["event"] == "put" else []
         stream.close()
-        stream = Stream(groups.other if number % 2 else groups.home, f"?key={KEY}", [("Last-Event-ID", at)])
+        stream = Stream(
+            groups.other if number % 2 else groups.home, f"?key={KEY}", [("Last-Event-ID", last_event_id)]
+        )
         assert stream.status == 200
     while seen[-1] != "moved 3":
         seen += [event["value"] for event in stream.events() if event["event"] == "put"]
@@ -45,7 +46,7 @@ def test_a_watch_continues_where_the_shard_is_now(groups: Groups) -> None:
     assert seen == ["0", "1", "moved 1", "2", "moved 2", "3", "moved 3"]
 
 
-def test_a_watch_ends_after_the_last_change_before_the_move(
+def test_watch_delivers_all_changes_before_ending_on_shard_freeze(
     groups: Groups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftkv.state_machine.store.watch._CHANGES_SCANNED_PER_PULL", 3)
@@ -66,7 +67,7 @@ def test_a_watch_ends_after_the_last_change_before_the_move(
 
 
 class SlowClients:
-    """Streams hang when they have written a put, until ``catch_up``."""
+    """Blocks each stream after it writes a put event, until ``catch_up`` is called."""
 
     def __init__(self, node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
         self._node = node
@@ -76,7 +77,7 @@ class SlowClients:
 
         async def slowly(sender: Any, events: Any) -> None:
             await write(sender, events)
-            if any(each.name == "put" for each in events):
+            if any(event.name == "put" for event in events):
                 self._hangs = True
                 await self._may_write.wait()
 
@@ -110,10 +111,10 @@ def put(groups: Groups, value: str, key: str = KEY) -> int:
 
 
 @pytest.mark.parametrize("owners", [["g1", "g2"], ["g2", "g1"]])
-def test_a_slow_watcher_gets_all_changes(
+def test_slow_watcher_gets_all_changes_across_shard_move(
     groups: Groups, monkeypatch: pytest.MonkeyPatch, owners: list[str]
 ) -> None:
-    """... although the former group goes on, and has more revisions than the stream reads at once."""
+    """The former owner keeps writing, and has more revisions than the stream scans in one pull."""
     monkeypatch.setattr("raftkv.state_machine.store.watch._CHANGES_SCANNED_PER_PULL", 3)
     source, target = ({"g1": groups.home, "g2": groups.other}[name] for name in owners)
     groups.move(owners[0])
@@ -136,7 +137,7 @@ def test_a_slow_watcher_gets_all_changes(
 
 
 @pytest.mark.parametrize("owners", [["g2", "g1"], ["g2", "g1", "g2"]], ids=["back", "back and away"])
-def test_a_slow_watcher_is_told_of_changes_that_were_made_elsewhere(
+def test_slow_watcher_gets_compacted_event_after_shard_moves_away_and_back(
     groups: Groups, monkeypatch: pytest.MonkeyPatch, owners: list[str]
 ) -> None:
     clients = SlowClients(groups.home, monkeypatch)
@@ -151,7 +152,7 @@ def test_a_slow_watcher_is_told_of_changes_that_were_made_elsewhere(
     assert (values(events), events[-1]["event"]) == (["first"], "compacted")
 
 
-def test_a_move_that_is_aborted_keeps_the_history(groups: Groups) -> None:
+def test_aborted_shard_move_keeps_key_history(groups: Groups) -> None:
     first = put(groups, "1")
     _ = put(groups, "2")
     service = groups.home.service
@@ -163,16 +164,16 @@ def test_a_move_that_is_aborted_keeps_the_history(groups: Groups) -> None:
         assert values(stream.events() + stream.events()) == ["1", "2"]
 
 
-def test_a_long_poll_still_waits_after_a_move(groups: Groups) -> None:
+def test_long_poll_after_shard_move_returns_304_only_if_key_is_unchanged(groups: Groups) -> None:
     first = put(groups, "1")
     second = put(groups, "2")
     put(groups, "", "later")
     groups.move("g2")
-    answers = [groups.ask(groups.other, "GET", f"/v1/kv/{KEY}?wait=1ms&since={at}") for at in (first, second)]
-    assert [answer.status for answer in answers] == [200, 304]
+    replies = [groups.ask(groups.other, "GET", f"/v1/kv/{KEY}?wait=1ms&since={at}") for at in (first, second)]
+    assert [reply.status for reply in replies] == [200, 304]
 
 
-def test_watches_of_elections_end_when_their_shard_moves(groups: Groups) -> None:
+def test_election_watch_ends_when_shard_moves(groups: Groups) -> None:
     groups.ask(groups.home, "POST", f"/v1/elections/{KEY}", {"ttl": "1h", "value": "me"})
     with Connection(groups.home) as client:
         client.send(request_bytes("GET", f"/v1/elections/{KEY}/observe", [("Connection", "close")]))
@@ -183,17 +184,17 @@ def test_watches_of_elections_end_when_their_shard_moves(groups: Groups) -> None
     assert "these keys have moved" in rest
 
 
-def test_a_watch_of_all_keys_ends_when_the_store_gets_a_second_group(loop: MemoryLoop) -> None:
+def test_watch_of_all_keys_ends_when_store_becomes_sharded(loop: MemoryLoop) -> None:
     node = RestNode(loop)
 
-    async def begin() -> None:
+    async def begin_sharding() -> None:
         await node.service.propose(encode_step("home", steps.BeginSharding, "g1", []))
         node.service.hub.wake_all_with_heartbeat()
 
     try:
         stream = Stream(node, "?prefix=")
         assert stream.event()["event"] == "progress"
-        node.run(begin())
+        node.run(begin_sharding())
         assert "different shards" in stream.event()["end"]
         stream.close()
     finally:

@@ -1,4 +1,7 @@
-"""A group rejects credentials only if it has the home cluster's latest accounts."""
+"""Tests for credentials that haven't been replicated to a group yet.
+
+A group rejects credentials only if it has the home cluster's latest accounts.
+"""
 
 from __future__ import annotations
 
@@ -44,10 +47,10 @@ def new_user(home: RestNode) -> Headers:
 
 
 def note_questions(groups: Groups, monkeypatch: pytest.MonkeyPatch, delay_s: float) -> list[float]:
-    """Delay the answers of the home cluster. Return the times at which it has read the accounts' version."""
-    own = groups.home.service.database.shard_admin.rpc_handler
+    """Delay the home cluster's responses to account version queries, and return the query times."""
+    handler = groups.home.service.database.shard_admin.rpc_handler
     times_s = []
-    original = own.call
+    original = handler.call
 
     async def call(method: str, *arguments: object, deadline: float) -> object:
         result = await original(method, *arguments, deadline=deadline)
@@ -56,12 +59,12 @@ def note_questions(groups: Groups, monkeypatch: pytest.MonkeyPatch, delay_s: flo
             await asyncio.sleep(delay_s)
         return result
 
-    monkeypatch.setattr(own, "call", call)
+    monkeypatch.setattr(handler, "call", call)
     return times_s
 
 
 @pytest.mark.parametrize("kind", ["token", "user"])
-def test_new_credentials_are_checked_when_the_copy_arrives(groups: Groups, kind: str) -> None:
+def test_new_credentials_get_503_until_accounts_are_replicated(groups: Groups, kind: str) -> None:
     groups.headers = new_token(groups.home) if kind == "token" else new_user(groups.home)
     for node, path in ((groups.other, READ), (groups.other, STATUS), (groups.home, READ)):
         reply = groups.ask(node, "GET", path)
@@ -73,12 +76,12 @@ def test_new_credentials_are_checked_when_the_copy_arrives(groups: Groups, kind:
     assert waiting.reply().json["code"] == "key_not_found"
 
 
-def test_invalid_credentials_are_rejected_while_the_home_cluster_answers(groups: Groups) -> None:
+def test_unknown_credentials_get_401_with_home_quorum_and_503_without(groups: Groups) -> None:
     def statuses(*credentials: Headers) -> list[int]:
-        found = []
+        results = []
         for groups.headers in credentials:
-            found += [groups.ask(node, "GET", STATUS).status for node in (groups.home, groups.other)]
-        return found
+            results += [groups.ask(node, "GET", STATUS).status for node in (groups.home, groups.other)]
+        return results
 
     known = new_token(groups.home)
     groups.settle()
@@ -94,29 +97,33 @@ def test_invalid_credentials_are_rejected_while_the_home_cluster_answers(groups:
     assert groups.ask(groups.other, "GET", READ).json["code"] == "key_not_found"
 
 
-def test_an_answer_from_before_the_token_is_not_used(groups: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
-    questions_s = note_questions(groups, monkeypatch, delay_s=3)
+def test_accounts_version_read_before_token_creation_does_not_cause_401(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    query_times_s = note_questions(groups, monkeypatch, delay_s=3)
     groups.headers = GUESS
     guess = groups.send(groups.other, "GET", READ)
-    groups.home.wait(lambda: len(questions_s) == 1)
+    groups.home.wait(lambda: len(query_times_s) == 1)
     groups.headers = new_token(groups.home)
     valid = groups.send(groups.other, "GET", READ)
     assert (guess.reply().status, valid.reply().status) == (401, 503)
 
 
-def test_guesses_share_questions_at_a_limited_rate(groups: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
-    questions_s = note_questions(groups, monkeypatch, delay_s=0)
+def test_version_queries_for_unknown_tokens_are_coalesced_and_rate_limited(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    query_times_s = note_questions(groups, monkeypatch, delay_s=0)
     groups.headers = GUESS
-    at_once = [groups.send(groups.other, "GET", READ) for _ in range(10)]
-    assert {each.reply().status for each in at_once} == {401}
-    assert len(questions_s) <= 2
+    concurrent = [groups.send(groups.other, "GET", READ) for _ in range(10)]
+    assert {connection.reply().status for connection in concurrent} == {401}
+    assert len(query_times_s) <= 2
 
-    questions_s.clear()
+    query_times_s.clear()
     assert {groups.ask(groups.other, "GET", READ).status for _ in range(21)} == {401}
-    assert questions_s[-1] - questions_s[0] > 0.99
+    assert query_times_s[-1] - query_times_s[0] > 0.99
 
 
-def test_a_guess_waits_for_a_limited_time(groups: Groups) -> None:
+def test_wait_for_account_replication_ends_with_503_before_request_timeout(groups: Groups) -> None:
     new_token(groups.home)
     groups.headers = GUESS
     waiting = groups.send(groups.other, "GET", f"{READ}?timeout=20s")
@@ -125,12 +132,12 @@ def test_a_guess_waits_for_a_limited_time(groups: Groups) -> None:
     assert waiting.reply().status == 503
 
 
-def test_a_wrong_password_counts_as_one_guess(groups: Groups) -> None:
+def test_wrong_password_counts_once_toward_login_rate_limit(groups: Groups) -> None:
     groups.headers = basic("reader", "wrong")
     assert [groups.ask(groups.other, "GET", READ).status for _ in range(11)] == [401] * 10 + [429]
 
 
-def test_a_removed_group_rejects_no_new_token(groups: Groups) -> None:
+def test_removed_group_returns_not_in_store_for_new_token(groups: Groups) -> None:
     assert groups.ask(groups.home, "DELETE", "/v1/groups/g2").status == 200
     groups.settle()
     groups.headers = new_token(groups.home)

@@ -1,4 +1,4 @@
-"""Adding a group: it is checked first, and then large accounts and batches reach it."""
+"""Tests for adding a group: validation, and then large accounts and batches."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from tests.support.virtual_time import MemoryLoop
 
 @pytest.fixture
 def clusters(loop: MemoryLoop) -> Iterator[Groups]:
-    made = Groups(loop, is_joined=False)
-    yield made
-    made.close()
+    groups = Groups(loop, is_joined=False)
+    yield groups
+    groups.close()
 
 
 @pytest.mark.parametrize("fault", ["no answer", "keys", "leases", "itself", "name"])
-def test_a_group_that_is_refused_changes_nothing(clusters: Groups, fault: str) -> None:
+def test_rejected_group_addition_leaves_both_clusters_unsharded(clusters: Groups, fault: str) -> None:
     home = clusters.home
     other = clusters.other
     url = {"no answer": "http://127.0.0.1:1", "itself": home.url}.get(fault, other.url)
@@ -36,7 +36,7 @@ def test_a_group_that_is_refused_changes_nothing(clusters: Groups, fault: str) -
     assert [node.service.machine.shards for node in (home, other)] == [None, None]
 
 
-def test_large_roles_are_copied(clusters: Groups) -> None:
+def test_large_roles_are_copied_to_new_group(clusters: Groups) -> None:
     home = clusters.home
     other = clusters.other
     permissions = [Permission(frozenset({Action.READ}), b"%3000d" % number, None) for number in range(100)]
@@ -51,7 +51,7 @@ def test_large_roles_are_copied(clusters: Groups) -> None:
     assert len(list(other.service.database.accounts.iter_roles())) == 10
 
 
-def test_a_large_batch_takes_few_commands(clusters: Groups) -> None:
+def test_sharded_batch_of_3000_operations_needs_under_300_commands(clusters: Groups) -> None:
     home = clusters.home
     other = clusters.other
     assert clusters.ask(home, "POST", "/v1/groups", {"name": "g2", "urls": [other.url]}).status == 200
@@ -65,6 +65,6 @@ def test_a_large_batch_takes_few_commands(clusters: Groups) -> None:
     ]
     before = home.service.seq
     results = clusters.ask(home, "POST", "/v1/batch", {"ops": operations}).json["results"]
-    assert [each["get"]["item"]["value"] for each in results[1_000:2_000]] == keys
+    assert [result["get"]["item"]["value"] for result in results[1_000:2_000]] == keys
     assert results[2_000:] == [{"delete": {"deleted": 1}}] * 1_000
     assert home.service.seq - before < 300

@@ -1,4 +1,4 @@
-"""Options, limits and outcomes mean the same through another group, and across a move, as in one group."""
+"""Tests that options, limits and outcomes are unchanged when a request is forwarded or its shard moves."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def batch(groups: Groups, node: RestNode, *operations: Any) -> Reply:
 
 
 def join_queue(groups: Groups, node: RestNode, kind: str, wait: str = "1h") -> Connection:
-    """A client with a lease that waits behind a holder."""
+    """Return the connection of a client that has a lease and waits behind a holder."""
     groups.ask(node, "POST", f"/v1/{kind}/{KEY}", {"ttl": "1h"})
     lease = groups.ask(node, "POST", "/v1/leases", {"ttl": "1h", "key": KEY}).json["lease"]
     client = Connection(node)
@@ -52,7 +52,9 @@ def join_queue(groups: Groups, node: RestNode, kind: str, wait: str = "1h") -> C
 @pytest.mark.parametrize(
     ("before", "after"), spread_rows([("g1", "g1"), ("g2", "g2"), ("g1", "g2"), ("g2", "g1")], 2)
 )
-def test_a_client_that_hangs_up_leaves_the_queue(groups: Groups, kind: str, before: str, after: str) -> None:
+def test_disconnected_waiter_is_removed_from_queue_in_owning_group(
+    groups: Groups, kind: str, before: str, after: str
+) -> None:
     nodes = {"g1": groups.home, "g2": groups.other}
     groups.move(before)
     with join_queue(groups, groups.home, kind):
@@ -63,9 +65,7 @@ def test_a_client_that_hangs_up_leaves_the_queue(groups: Groups, kind: str, befo
 
 
 @pytest.mark.parametrize("entry", ["home", "other"])
-def test_a_client_that_hangs_up_while_no_group_has_the_lock_leaves_the_queue(
-    groups: Groups, entry: str
-) -> None:
+def test_waiter_that_disconnects_while_shard_is_frozen_leaves_lock_queue(groups: Groups, entry: str) -> None:
     home = groups.home
     node = getattr(groups, entry)
     author = home.service.cluster_id
@@ -74,13 +74,14 @@ def test_a_client_that_hangs_up_while_no_group_has_the_lock_leaves_the_queue(
         home.wait(lambda: len(home.service.hub) == 2)
         home.run(home.service.propose(encode_step(author, steps.FreezeShard, SHARD, epoch)))
         home.wait(lambda: home.service.hub.wake_all_with_heartbeat() or not len(home.service.hub))
-        home.wait(lambda: node is home or home.service.metrics.errors["moved"] > 1)  # it asks again
+        # the other group retries
+        home.wait(lambda: node is home or home.service.metrics.errors["moved"] > 1)
     node.wait(lambda: node.is_idle)
     home.run(home.service.propose(encode_step(author, steps.UnfreezeShard, SHARD, epoch)))
     home.wait(lambda: places(home, "locks") == 1)
 
 
-def test_a_client_that_hangs_up_before_its_place_is_written_leaves_the_queue(groups: Groups) -> None:
+def test_waiter_that_disconnects_before_acquire_commits_leaves_lock_queue(groups: Groups) -> None:
     home = groups.home
     groups.ask(home, "POST", f"/v1/locks/{KEY}", {"ttl": "1h"})
     client = Connection(home)
@@ -94,10 +95,10 @@ def test_a_client_that_hangs_up_before_its_place_is_written_leaves_the_queue(gro
 
 
 @pytest.mark.parametrize("kind", QUEUES)
-def test_a_waiter_keeps_its_place_in_a_move_after_its_timeout(
+def test_waiter_keeps_fencing_token_when_shard_moves_after_request_timeout(
     groups: Groups, loop: MemoryLoop, kind: str
 ) -> None:
-    """The timeout is for each step, and ``wait`` for the queue."""
+    """``timeout`` limits each step, while ``wait`` limits the time in the queue."""
     home = groups.home
     path = f"/v1/{kind}/{KEY}"
     holder = groups.ask(home, "POST", path, {"ttl": "1h"}).json["lease"]
@@ -112,10 +113,10 @@ def test_a_waiter_keeps_its_place_in_a_move_after_its_timeout(
 
 
 @pytest.mark.parametrize("entry", ["home", "other"])
-def test_a_waiter_whose_place_has_moved_to_a_group_that_fails_has_an_unknown_outcome(
+def test_lock_wait_has_unknown_outcome_if_shard_moves_to_failing_group(
     groups: Groups, monkeypatch: pytest.MonkeyPatch, entry: str
 ) -> None:
-    """Its place is still there, and may get the lock."""
+    """The waiter is still queued, and may yet acquire the lock."""
     home = groups.home
     other = groups.other
     path = f"/v1/locks/{KEY}"
@@ -134,7 +135,7 @@ def test_a_waiter_whose_place_has_moved_to_a_group_that_fails_has_an_unknown_out
     assert (failed["code"], failed["outcome"], places(other, "locks")) == ("no_quorum", "unknown", 2)
 
 
-def test_a_waiter_outlasts_a_time_in_which_no_group_has_the_lock(groups: Groups, loop: MemoryLoop) -> None:
+def test_lock_waiter_stays_queued_across_shard_freeze(groups: Groups, loop: MemoryLoop) -> None:
     home = groups.home
     author = home.service.cluster_id
     epoch = 9
@@ -148,7 +149,7 @@ def test_a_waiter_outlasts_a_time_in_which_no_group_has_the_lock(groups: Groups,
         assert (home.is_idle, places(home, "locks")) == (False, 2)
 
 
-def test_a_move_does_not_restart_a_wait(groups: Groups, loop: MemoryLoop) -> None:
+def test_shard_move_does_not_reset_lock_wait_deadline(groups: Groups, loop: MemoryLoop) -> None:
     with join_queue(groups, groups.home, "locks", wait="100s") as client:
         groups.home.wait(lambda: len(groups.home.service.hub) == 2)
         loop.skip(60)
@@ -161,7 +162,7 @@ def test_a_move_does_not_restart_a_wait(groups: Groups, loop: MemoryLoop) -> Non
 
 @pytest.mark.parametrize("entry", ["home", "other"])
 @pytest.mark.parametrize("has_since", [False, True])
-def test_a_poll_reports_the_first_change_after_a_move_and_nothing_else(
+def test_long_poll_survives_shard_move_and_returns_next_change(
     groups: Groups, entry: str, has_since: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     revision = groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"old").json["revision"]
@@ -171,7 +172,7 @@ def test_a_poll_reports_the_first_change_after_a_move_and_nothing_else(
     is_written = False
 
     async def write_first(deadline: float, *, by_lease: bool = False) -> None:
-        """Before the poll is served by the new group."""
+        """Write the key before the new group serves the poll."""
         nonlocal is_written
         if by_lease and not is_written:
             is_written = True
@@ -189,7 +190,7 @@ def test_a_poll_reports_the_first_change_after_a_move_and_nothing_else(
     assert poll.reply().body == b"new"
 
 
-def test_a_node_that_stops_ends_what_waits_in_other_groups(groups: Groups) -> None:
+def test_shutdown_fails_forwarded_long_poll_with_shutting_down(groups: Groups) -> None:
     groups.move("g2")
     poll = groups.send(groups.home, "GET", f"/v1/kv/{KEY}?wait=59s")
     groups.other.wait(lambda: len(groups.other.service.hub) == 1)
@@ -221,7 +222,9 @@ OF_ALL_SHARDS = [
 
 
 @pytest.mark.parametrize("path", OF_ONE_SHARD)
-def test_only_the_group_of_a_key_needs_its_revision_and_a_quorum(groups: Groups, path: str) -> None:
+def test_single_shard_read_needs_quorum_and_min_revision_only_in_owning_group(
+    groups: Groups, path: str
+) -> None:
     groups.move("g2")
     while groups.other.store.revision <= groups.home.store.revision:
         groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"")
@@ -231,7 +234,7 @@ def test_only_the_group_of_a_key_needs_its_revision_and_a_quorum(groups: Groups,
 
 
 @pytest.mark.parametrize("path", OF_ALL_SHARDS)
-def test_each_group_reads_its_part_with_the_options_of_the_list(groups: Groups, path: str) -> None:
+def test_list_applies_consistency_and_timeout_options_in_other_group(groups: Groups, path: str) -> None:
     groups.move("g2")
     other = groups.other.service
     assert groups.ask(groups.home, "GET", f"{path}?consistency=lease&timeout=50s").status == 200
@@ -245,14 +248,14 @@ def test_each_group_reads_its_part_with_the_options_of_the_list(groups: Groups, 
     other.confirmed_age = 900.0
     too_old = groups.ask(groups.home, "GET", f"{path}?consistency=stale&max_staleness=100ms")
     assert too_old.json["code"] == "too_stale"
-    # The revision may be of any group.
+    # The revision could belong to any group.
     assert groups.ask(groups.home, "GET", f"{path}?consistency=stale&min_revision=1").status == 503
     other.barrier_error = None
     assert groups.ask(groups.home, "GET", f"{path}?consistency=stale&min_revision=99999").status == 200
 
 
 @pytest.mark.parametrize("path", OF_ALL_SHARDS)
-def test_a_group_without_shards_is_not_needed_for_lists(groups: Groups, path: str) -> None:
+def test_list_succeeds_while_group_without_shards_is_down(groups: Groups, path: str) -> None:
     groups.other.service.barrier_error = DOWN
     assert groups.ask(groups.home, "GET", path).status == 200
 
@@ -260,28 +263,28 @@ def test_a_group_without_shards_is_not_needed_for_lists(groups: Groups, path: st
 @pytest.mark.parametrize(
     "options", ["", "&reverse=true", "&delimiter=/", "&keys_only=true&reverse=true&delimiter=/"]
 )
-def test_pages_are_the_same_wherever_the_keys_are(groups: Groups, options: str) -> None:
+def test_key_list_pages_are_identical_after_shard_move(groups: Groups, options: str) -> None:
     keys = [
         f"{folder}{tag}{number}" for folder in ("", "a/", "b/") for tag in ("{k}", "") for number in (1, 2)
     ]
     batch(groups, groups.home, *({"put": {"key": key, "value": key}} for key in keys))
 
     def pages() -> list[Any]:
-        found = []
+        result = []
         cursor = ""
         while cursor is not None:
             more = f"&cursor={cursor}" if cursor else ""
             page = groups.ask(groups.home, "GET", f"/v1/kv?limit=3&count=true{options}{more}").json
-            found.append((page["items"], page.get("prefixes"), page["count"]))
+            result.append((page["items"], page.get("prefixes"), page["count"]))
             cursor = page["cursor"]
-        return found
+        return result
 
     before = pages()
     groups.move("g2")
     assert pages() == before
 
 
-def test_locks_and_leases_of_all_groups_are_listed_once(groups: Groups) -> None:
+def test_lock_and_lease_lists_are_identical_after_shard_move(groups: Groups) -> None:
     for name in ("z", KEY, "a"):
         groups.ask(groups.home, "POST", f"/v1/locks/{name}", {"ttl": "1h", "value": name})
 
@@ -296,14 +299,14 @@ def test_locks_and_leases_of_all_groups_are_listed_once(groups: Groups) -> None:
     assert listed() == before
 
 
-def test_a_node_that_does_not_know_the_groups_lists_nothing_as_complete(
+def test_list_fails_with_no_quorum_on_node_without_group_table(
     groups: Groups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ShardLocator, "table", None)
     assert groups.ask(groups.other, "GET", "/v1/kv?timeout=50ms").json["code"] == "no_quorum"
 
 
-def test_a_list_is_read_again_if_a_shard_moves_meanwhile(groups: Groups) -> None:
+def test_list_counts_key_once_if_shard_moves_during_read(groups: Groups) -> None:
     groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"")
     with Hold(groups.home, groups.home.service, "read_barrier") as hold:
         sent = groups.send(groups.other, "GET", "/v1/kv?count=true")
@@ -312,10 +315,10 @@ def test_a_list_is_read_again_if_a_shard_moves_meanwhile(groups: Groups) -> None
     assert sent.reply().json["count"] == 1
 
 
-def test_a_list_has_no_keys_that_arrive_while_it_is_read(
+def test_list_excludes_keys_imported_by_unfinished_shard_move(
     groups: Groups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They are copies, and their shard is still served by the other group."""
+    """The imported keys are copies: the source group still serves their shard."""
     groups.move("g2")
     keys = ["{k}1", "{k}2", "~"]
     service = groups.other.service
@@ -335,12 +338,15 @@ def test_a_list_has_no_keys_that_arrive_while_it_is_read(
     assert groups.other.store.get(b"{~}deleted") is not None
 
 
-def test_headers_are_passed_on_completely(groups: Groups) -> None:
+def test_forwarding_preserves_non_ascii_and_repeated_headers(groups: Groups) -> None:
     groups.move("g2")
     odd = [("Content-Type", "text/plain; title=caf\xe9"), ("User-Agent", "with\ta tab")]
     with Connection(groups.home) as client, Connection(groups.other) as direct:
         tag = client.request("PUT", f"/v1/kv/{KEY}", odd, b"v").headers["etag"]
-        types = [each.request("GET", f"/v1/kv/{KEY}").headers["content-type"] for each in (client, direct)]
+        types = [
+            connection.request("GET", f"/v1/kv/{KEY}").headers["content-type"]
+            for connection in (client, direct)
+        ]
         assert types == [odd[0][1]] * 2
         assert (
             client.request("PUT", f"/v1/kv/{KEY}", [("If-Match", tag), ("If-Match", '"1"')], b"").status
@@ -349,7 +355,7 @@ def test_headers_are_passed_on_completely(groups: Groups) -> None:
 
 
 @pytest.mark.parametrize(("method", "waits_for"), [("GET", "read_barrier"), ("PUT", "propose")])
-def test_a_simple_request_follows_a_shard_that_moves_while_it_is_answered(
+def test_get_or_put_is_forwarded_if_shard_moves_mid_request(
     groups: Groups, method: str, waits_for: str
 ) -> None:
     groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"old")
@@ -365,18 +371,18 @@ def test_a_simple_request_follows_a_shard_that_moves_while_it_is_answered(
 
 
 @pytest.mark.parametrize("entry", ["home", "other"])
-def test_a_full_group_reads_and_deletes_in_batches(groups: Groups, entry: str) -> None:
+def test_group_over_quota_rejects_batch_puts_but_allows_gets_and_deletes(groups: Groups, entry: str) -> None:
     groups.move("g2")
     node = getattr(groups, entry)
     groups.ask(node, "PUT", f"/v1/kv/{KEY}", b"value")
     groups.other.service.database.quota.limit_bytes = 1
-    refused = batch(groups, node, {"delete": {"key": KEY}}, {"put": {"key": "{k}more", "value": ""}})
-    assert (refused.status, refused.json["outcome"]) == (507, "not_applied")
+    rejected = batch(groups, node, {"delete": {"key": KEY}}, {"put": {"key": "{k}more", "value": ""}})
+    assert (rejected.status, rejected.json["outcome"]) == (507, "not_applied")
     read, deleted = batch(groups, node, {"get": {"key": KEY}}, {"delete": {"key": KEY}}).json["results"]
     assert (read["get"]["item"]["value"], deleted) == ("value", {"delete": {"deleted": 1}})
 
 
-def test_the_results_of_a_batch_are_the_same_through_another_group(groups: Groups) -> None:
+def test_forwarded_batch_returns_same_results_as_direct_batch(groups: Groups) -> None:
     groups.move("g2")
     batch(groups, groups.home, {"put": {"key": KEY, "value_base64": "/w==", "content_type": "a/b"}})
     operations = [
@@ -390,13 +396,19 @@ def test_the_results_of_a_batch_are_the_same_through_another_group(groups: Group
     ]
     forwarded, direct = (batch(groups, node, *operations).json for node in (groups.home, groups.other))
     assert forwarded["results"] == direct["results"]
-    assert [next(iter(each)) for each in direct["results"]] == [*["get"] * 3, "error", "txn", "txn", "error"]
+    assert [next(iter(result)) for result in direct["results"]] == [
+        *["get"] * 3,
+        "error",
+        "txn",
+        "txn",
+        "error",
+    ]
     assert set(forwarded) == {"results", "revision"}
 
 
 @pytest.mark.parametrize("key", [None, "once"])
 @pytest.mark.parametrize("entry", ["home", "other"])
-def test_each_operation_is_applied_once_if_its_shard_moves_within_a_batch(
+def test_each_operation_is_applied_once_if_shard_moves_mid_batch(
     groups: Groups, entry: str, key: str | None
 ) -> None:
     groups.headers = [("Idempotency-Key", key)] if key else []
@@ -407,29 +419,29 @@ def test_each_operation_is_applied_once_if_its_shard_moves_within_a_batch(
         groups.headers = []
         groups.move("g2")
     reply = sent.reply()
-    assert [each["increment"]["value"] for each in reply.json["results"]] == list(range(1, 501))
+    assert [result["increment"]["value"] for result in reply.json["results"]] == list(range(1, 501))
     assert groups.ask(groups.home, "GET", f"/v1/kv/{KEY}").body == b"500"
 
 
-def test_a_batch_that_fails_in_its_second_group_has_an_unknown_outcome(groups: Groups) -> None:
+def test_batch_that_fails_in_one_of_two_groups_has_unknown_outcome(groups: Groups) -> None:
     groups.move("g2")
     groups.other.service.propose_error = DOWN
-    theirs, ours = ({"put": {"key": key, "value": ""}} for key in (KEY, "here"))
-    assert batch(groups, groups.home, theirs).json["outcome"] == "not_applied"
-    assert batch(groups, groups.home, theirs, ours).json["outcome"] == "unknown"
+    remote_put, local_put = ({"put": {"key": key, "value": ""}} for key in (KEY, "here"))
+    assert batch(groups, groups.home, remote_put).json["outcome"] == "not_applied"
+    assert batch(groups, groups.home, remote_put, local_put).json["outcome"] == "unknown"
 
 
 # -- identity ------------------------------------------------------------------------------------------------
 
 
-def test_a_request_is_refused_unless_it_is_from_and_for_groups_of_the_store(groups: Groups) -> None:
+def test_forwarded_request_with_wrong_sender_or_receiver_is_rejected(groups: Groups) -> None:
     groups.move("g2")
     genuine = dict(groups.as_forwarded())
-    own = str(groups.other.service.database.sharding.identity)
+    identity = str(groups.other.service.database.sharding.identity)
     for name, code in (("Raftkv-Sender", "not_in_store"), ("Raftkv-Receiver", "wrong_cluster")):
         groups.headers = list({**genuine, name: f"{genuine[name]}-restored"}.items())
-        refused = groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"v")
-        assert (refused.json["code"], refused.headers["raftkv-sender"]) == (code, own)
+        rejected = groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"v")
+        assert (rejected.json["code"], rejected.headers["raftkv-sender"]) == (code, identity)
     groups.headers = [("Raftkv-Forwarded", "")]
     assert groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"v").status == 400
     groups.headers = list(genuine.items())
@@ -437,8 +449,8 @@ def test_a_request_is_refused_unless_it_is_from_and_for_groups_of_the_store(grou
     assert groups.ask(groups.other, "PUT", "/v1/kv/elsewhere", b"v").json["code"] == "moved"
 
 
-def test_a_node_that_has_just_started_calls_no_group_a_stranger(groups: Groups) -> None:
-    """Its table of groups may still be in the log."""
+def test_unknown_sender_gets_no_quorum_from_node_that_just_started(groups: Groups) -> None:
+    """The node may not have applied the latest group table from its log yet."""
     groups.move("g2")
     genuine = dict(groups.as_forwarded())
     groups.headers = list({**genuine, "Raftkv-Sender": f"{genuine['Raftkv-Sender']}-new"}.items())
@@ -446,7 +458,7 @@ def test_a_node_that_has_just_started_calls_no_group_a_stranger(groups: Groups) 
     assert groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"v").json["code"] == "no_quorum"
 
 
-def test_a_bug_while_a_stream_is_passed_on_is_counted(
+def test_internal_error_in_forwarded_stream_is_counted_and_logged(
     groups: Groups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     groups.move("g2")
@@ -458,7 +470,7 @@ def test_a_bug_while_a_stream_is_passed_on_is_counted(
     assert [line["event"] for line in lines if line["log_level"] == "error"] == ["Stream failed"]
 
 
-def test_clients_see_no_headers_that_are_for_groups(groups: Groups) -> None:
+def test_sender_header_is_stripped_from_responses_to_clients(groups: Groups) -> None:
     groups.move("g2")
     stream = Stream(groups.home, f"?key={KEY}")
     stream.close()

@@ -1,4 +1,4 @@
-"""A queue in a sharded store."""
+"""Tests for job queues in a sharded store."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.api.statuses import scraped
 from tests.support.virtual_time import MemoryLoop
 
 
-def test_a_queue_is_counted_once_wherever_it_is(groups: Groups, loop: MemoryLoop) -> None:
+def test_only_owning_group_reports_queue_metrics_across_shard_move(groups: Groups, loop: MemoryLoop) -> None:
     async def use(job_id: str) -> tuple[int, int]:
         async with AsyncClient(groups.home.url, learn=False) as client:
             queue = client.queue(KEY, max_attempts=1)
@@ -23,20 +23,20 @@ def test_a_queue_is_counted_once_wherever_it_is(groups: Groups, loop: MemoryLoop
             return stats.waiting, stats.running
 
     def reported() -> list[float | None]:
-        found = []
+        totals = []
         for node in (groups.home, groups.other):
             with Connection(node) as connection:
                 metrics = scraped(node, connection)
             counts = [value for key, value in metrics.items() if key[:2] == ("raftkv_queue_jobs", KEY)]
-            found.append(sum(counts) if counts else None)
-        return found
+            totals.append(sum(counts) if counts else None)
+        return totals
 
     assert (loop.run(use("1")), reported()) == ((1, 0), [1, None])
     groups.move("g2")
     assert (loop.run(use("2")), reported()) == ((2, 0), [None, 2])
 
 
-def test_group_retry_continues_after_shard_move(groups: Groups) -> None:
+def test_dead_letter_retry_cursor_stays_valid_after_shard_move(groups: Groups) -> None:
     curl = Curl(groups.home)
     curl.put(*map(str, range(31)))
     for error in ["Declined", *["Outage"] * 30]:
@@ -49,37 +49,37 @@ def test_group_retry_continues_after_shard_move(groups: Groups) -> None:
     assert [group["error_type"] for group in curl.do("GET /dead/groups")["groups"]] == ["Declined"]
 
 
-def test_the_list_has_the_queues_of_all_groups_in_pages(groups: Groups) -> None:
+def test_queue_list_paginates_over_all_groups_in_order(groups: Groups) -> None:
     groups.move("g2")
     names = sorted([*"abcxyz", KEY], key=lambda name: name + "}")
     for name in names:
         assert groups.ask(groups.home, "PUT", f"/v1/queues/{name}/paused").status == 200
     for limit in (1, 2, 3, 100):
-        found = []
+        listed = []
         query = ""
         while True:
             page = groups.ask(groups.other, "GET", f"/v1/queues?limit={limit}{query}").json
             assert len(page["queues"]) <= limit
-            found += [(each["name"], each["paused"]) for each in page["queues"]]
+            listed += [(queue["name"], queue["paused"]) for queue in page["queues"]]
             if page["cursor"] is None:
                 break
             query = f"&cursor={page['cursor']}"
-        assert found == [(name, True) for name in names]
+        assert listed == [(name, True) for name in names]
 
 
-def test_waits_and_running_jobs_follow_their_shard(groups: Groups) -> None:
+def test_waiting_takes_and_running_jobs_survive_shard_move(groups: Groups) -> None:
     curl = Curl(groups.home)
     curl.put("running")
     running = curl.take()
     waiting = [curl.waiter(), curl.waiter(), Curl(groups.other).waiter()]
     groups.move("g2")
     curl.put(*"abc")
-    assert sorted(each.reply().json["job"]["id"] for each in waiting) == [*"abc"]
+    assert sorted(waiter.reply().json["job"]["id"] for waiter in waiting) == [*"abc"]
     curl.do("POST /ack", receipt=running["receipt"], then=[{"put": {"key": "{k}/result", "value": ""}}])
     assert curl.counts() == {"running": 3}
 
 
-def test_a_claim_is_not_repeated_if_the_shard_moves_before_the_answer(groups: Groups) -> None:
+def test_take_claims_single_job_if_shard_moves_before_response(groups: Groups) -> None:
     curl = Curl(groups.home)
     curl.put("a", "b")
     lease = curl.do("POST /v1/leases", ttl="1h", key=KEY)["lease"]
@@ -90,7 +90,7 @@ def test_a_claim_is_not_repeated_if_the_shard_moves_before_the_answer(groups: Gr
     assert (sent.reply().json["job"]["id"], curl.counts()) == ("a", {"waiting": 1, "running": 1})
 
 
-def test_writes_and_leases_must_be_in_the_shard_of_the_queue(groups: Groups) -> None:
+def test_writes_and_leases_outside_queue_shard_are_rejected(groups: Groups) -> None:
     curl = Curl(groups.other)
     elsewhere = [{"put": {"key": "elsewhere", "value": ""}}]
     curl.put("a", "b")

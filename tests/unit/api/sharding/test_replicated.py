@@ -1,4 +1,4 @@
-"""``?replicated=all`` in a sharded store: the members of the groups with its keys confirm a write."""
+"""Tests for ``?replicated=all`` in a sharded store: the groups that own a write's keys must confirm it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ def missing(problem: dict[str, Any]) -> tuple[list[str], list[str]]:
 
 
 @pytest.mark.parametrize("root_token", [None, "a-secret-of-enough-characters"])
-def test_a_forwarded_write_waits_for_the_group_of_its_key(loop: MemoryLoop, root_token: str | None) -> None:
+def test_forwarded_write_waits_only_for_members_of_owning_group(
+    loop: MemoryLoop, root_token: str | None
+) -> None:
     with closing(Groups(loop, root_token)) as groups:
         groups.move("g2")
         path = f"/v1/kv/{KEY}?replicated=all"
@@ -34,7 +36,7 @@ def test_a_forwarded_write_waits_for_the_group_of_its_key(loop: MemoryLoop, root
         assert "member n3 of group g2" in problem["detail"]
 
 
-def test_a_batch_is_applied_in_all_groups_before_it_waits_for_any(groups: Groups) -> None:
+def test_unconfirmed_batch_is_applied_once_and_reports_lagging_groups(groups: Groups) -> None:
     groups.move("g2")
     groups.headers = [("Idempotency-Key", "once")]
     path = "/v1/batch?replicated=all"
@@ -46,10 +48,10 @@ def test_a_batch_is_applied_in_all_groups_before_it_waits_for_any(groups: Groups
     assert missing(groups.ask(groups.home, "POST", path, BATCH).json) == (["g2"], ["n3"])
     groups.other.service.unconfirmed = []
     results = groups.ask(groups.home, "POST", path, BATCH).json["results"]
-    assert [each["increment"]["value"] for each in results] == [1, 1]
+    assert [result["increment"]["value"] for result in results] == [1, 1]
 
 
-def test_a_batch_only_waits_for_the_groups_of_its_keys(groups: Groups) -> None:
+def test_batch_waits_only_for_groups_that_own_its_keys(groups: Groups) -> None:
     groups.move("g2")
     groups.home.service.unconfirmed = [NodeId("n2")]
     assert (
@@ -57,14 +59,14 @@ def test_a_batch_only_waits_for_the_groups_of_its_keys(groups: Groups) -> None:
     )
 
 
-def test_a_batch_of_reads_waits_for_no_group(groups: Groups) -> None:
+def test_read_only_batch_does_not_wait_for_replication(groups: Groups) -> None:
     groups.move("g2")
     groups.home.service.unconfirmed = groups.other.service.unconfirmed = [NodeId("n2")]
     reads = {"ops": [{"get": {"key": AT_HOME}}, {"get": {"key": KEY}}]}
     assert groups.ask(groups.home, "POST", "/v1/batch?replicated=all", reads).status == 200
 
 
-def test_a_batch_stays_applied_if_a_group_cannot_confirm_it(groups: Groups) -> None:
+def test_batch_outcome_is_applied_if_group_lacks_quorum_to_confirm(groups: Groups) -> None:
     groups.move("g2")
     groups.other.service.barrier_error = NoQuorum("no quorum")
     assert missing(groups.ask(groups.home, "POST", "/v1/batch?replicated=all", BATCH).json) == (["g2"], [])

@@ -1,4 +1,4 @@
-"""A route's declaration decides which group answers it. Its heading in the OpenAPI document doesn't."""
+"""Tests that a route's declaration, and not its OpenAPI tag, determines which group serves it."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ def _one_heading_for_all_routes(request: pytest.FixtureRequest, monkeypatch: pyt
         monkeypatch.setattr(route.table, "openapi_tag", request.param)
 
 
-def test_the_home_cluster_answers_for_the_accounts_and_the_groups(groups: Groups) -> None:
+def test_user_role_and_move_requests_are_forwarded_to_home_cluster(groups: Groups) -> None:
     for method, path in (("GET", "/v1/users"), ("GET", "/v1/roles"), ("POST", "/v1/moves?dry_run=true")):
         reply = groups.ask(groups.other, method, path)
         assert (reply.status, reply.headers.get("raftkv-forwarded")) == (200, "g1"), path
 
 
-def test_each_group_answers_for_its_own_nodes(groups: Groups) -> None:
+def test_liveness_request_is_not_forwarded(groups: Groups) -> None:
     reply = groups.ask(groups.other, "GET", "/livez")
     assert (reply.status, reply.headers.get("raftkv-forwarded")) == (200, None)
 
 
-def test_a_removed_group_only_answers_for_its_own_nodes(groups: Groups) -> None:
+def test_removed_group_serves_liveness_but_rejects_key_and_user_requests(groups: Groups) -> None:
     assert groups.ask(groups.home, "DELETE", "/v1/groups/g2").status == 200
     groups.settle()
     assert groups.ask(groups.other, "GET", "/livez").status == 200

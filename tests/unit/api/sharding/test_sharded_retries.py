@@ -1,4 +1,4 @@
-"""Idempotency keys in a sharded store: what they cost, and that they hold across moves."""
+"""Tests for idempotency keys in a sharded store: their memory cost, and deduplication across shard moves."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def value_of(groups: Groups, key: str) -> bytes:
 
 @pytest.mark.parametrize("kind", ["get", "delete"])
 @pytest.mark.parametrize("operations", spread([20, 200, 1000], 3))
-def test_a_batch_costs_as_much_as_in_a_single_group(
+def test_sharded_batch_stores_as_many_idempotency_results_as_unsharded(
     groups: Groups, loop: MemoryLoop, kind: str, operations: int
 ) -> None:
     single = RestNode(loop, replace(LIMITS, request_timeout_ms=20_000, max_request_bytes=1 << 20))
@@ -46,7 +46,7 @@ def test_a_batch_costs_as_much_as_in_a_single_group(
 
     # A batch that only reads would cost nothing.
     kinds = ["delete", *[kind] * (operations - 1)]
-    batch = {"ops": [{each: {"key": str(number)}} for number, each in enumerate(kinds)]}
+    batch = {"ops": [{op_kind: {"key": str(number)}} for number, op_kind in enumerate(kinds)]}
     costs = []
     for node in (single, groups.home):
         assert groups.ask(node, "POST", "/v1/batch", batch).status == 200
@@ -54,12 +54,12 @@ def test_a_batch_costs_as_much_as_in_a_single_group(
         costs.append((len(rows), sum(stored.size_bytes for _, stored in rows)))
     single.close()
     assert costs[1][0] == costs[0][0]
-    assert costs[1][1] < 2 * costs[0][1]  # it also says which results are of which shard
+    assert costs[1][1] < 2 * costs[0][1]  # also records each result's shard
 
 
 @pytest.mark.parametrize("key", spread(KEYS, 3))
 @pytest.mark.parametrize("others", [20, 300])
-def test_a_batch_is_applied_once_wherever_its_shards_move(groups: Groups, key: str, others: int) -> None:
+def test_retried_batch_is_applied_once_across_shard_moves(groups: Groups, key: str, others: int) -> None:
     groups.headers = [("Idempotency-Key", key)]
     first = groups.ask(groups.home, "POST", "/v1/batch", counting(others)).json["results"]
     for owner in ("g2", "g1"):
@@ -74,15 +74,17 @@ def test_a_batch_is_applied_once_wherever_its_shards_move(groups: Groups, key: s
                 restored(machine).idempotency_keys.export_results()
                 == machine.idempotency_keys.export_results()
             )
-    assert [value_of(groups, each) for each in (KEY, "0", str(others - 1))] == [b"2", b"1", b"1"]
+    assert [value_of(groups, counter) for counter in (KEY, "0", str(others - 1))] == [b"2", b"1", b"1"]
     assert groups.ask(groups.home, "POST", "/v1/batch", counting(1)).json["code"] == "token_reused"
 
 
 @pytest.mark.parametrize("key", spread(KEYS, 3))
 @pytest.mark.parametrize("done", [KEY, "0"])
-def test_a_retry_completes_a_batch_that_was_applied_in_part(groups: Groups, key: str, done: str) -> None:
-    """The target has applied a part, or gets one that the source has applied."""
-    whole = encode_batch_of([encode_increment(each.encode(), 1) for each in (KEY, "0")])
+def test_retry_completes_partially_applied_batch_after_shard_move(
+    groups: Groups, key: str, done: str
+) -> None:
+    """The move's target has either applied part of the batch, or imports a part that the source applied."""
+    whole = encode_batch_of([encode_increment(counter.encode(), 1) for counter in (KEY, "0")])
     part = groups.home.service.database.execute(
         BatchCommand([Increment(done.encode(), 1)]),
         deadline=float("inf"),
@@ -97,11 +99,13 @@ def test_a_retry_completes_a_batch_that_was_applied_in_part(groups: Groups, key:
         results = groups.ask(groups.other, "POST", "/v1/batch", {"ops": counting(1)["ops"][:2]}).json[
             "results"
         ]
-        assert [each["increment"]["value"] for each in results] == [1, 1]
-    assert [value_of(groups, each) for each in (KEY, "0")] == [b"1", b"1"]
+        assert [result["increment"]["value"] for result in results] == [1, 1]
+    assert [value_of(groups, counter) for counter in (KEY, "0")] == [b"1", b"1"]
 
 
-def test_waiting_for_a_lock_needs_no_room_for_keys(groups: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lock_and_election_waits_succeed_when_idempotency_table_is_full(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch
+) -> None:
     groups.move("g2")
     groups.headers = [("Idempotency-Key", "payment")]
     assert groups.ask(groups.home, "POST", "/v1/batch", counting(5)).status == 200
@@ -112,7 +116,7 @@ def test_waiting_for_a_lock_needs_no_room_for_keys(groups: Groups, monkeypatch: 
         assert groups.ask(groups.home, "POST", f"{path}?wait=5s", {"ttl": "1h"}).status == 200
 
 
-def test_a_request_that_a_node_repeats_keeps_its_place_and_lease(groups: Groups) -> None:
+def test_repeated_acquire_with_same_request_id_reuses_lease_and_token(groups: Groups) -> None:
     node = groups.home
     queue = LockId(LOCK, KEY.encode())
     candidate = AcquireRequest(ttl_ms=10**6, request_id="the same")
@@ -122,7 +126,7 @@ def test_a_request_that_a_node_repeats_keeps_its_place_and_lease(groups: Groups)
     assert (len(LockQueue(node.store, queue)), len(node.service.machine.leases)) == (1, 1)
 
 
-def test_shares_and_keys_stay_their_users_in_a_move(
+def test_per_user_lease_limit_and_idempotency_scope_survive_shard_move(
     loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(txn, "MAX_LEASES", 4)
@@ -132,23 +136,23 @@ def test_shares_and_keys_stay_their_users_in_a_move(
     lease = {"ttl": "1h", "key": KEY}
     count = {"then": counting(0)["ops"][:1]}
 
-    def ask(headers: Any, path: str, body: Any, *key: str) -> Any:
-        groups.headers = [*headers, *(("Idempotency-Key", each) for each in key)]
+    def post(headers: Any, path: str, body: Any, *key: str) -> Any:
+        groups.headers = [*headers, *(("Idempotency-Key", value) for value in key)]
         return groups.ask(groups.home, "POST", path, body)
 
     try:
-        assert [ask(user, "/v1/leases", lease).status for _ in range(3)] == [201, 201, 429]
-        first = ask(user, "/v1/txn", count, "payment").json["results"]
+        assert [post(user, "/v1/leases", lease).status for _ in range(3)] == [201, 201, 429]
+        first = post(user, "/v1/txn", count, "payment").json["results"]
         groups.headers = root
         groups.move("g2")
-        assert [ask(each, "/v1/leases", lease).status for each in (user, root)] == [429, 201]
-        assert ask(user, "/v1/txn", count, "payment").json["results"] == first
-        assert ask(root, "/v1/txn", count, "payment").json["results"] != first
+        assert [post(credentials, "/v1/leases", lease).status for credentials in (user, root)] == [429, 201]
+        assert post(user, "/v1/txn", count, "payment").json["results"] == first
+        assert post(root, "/v1/txn", count, "payment").json["results"] != first
     finally:
         groups.close()
 
 
-def test_a_batch_is_its_users_in_every_group(loop: MemoryLoop) -> None:
+def test_batch_idempotency_key_is_scoped_to_user_in_every_group(loop: MemoryLoop) -> None:
     groups = Groups(loop, ROOT_TOKEN)
     root = groups.headers
     user = create_accounts(groups.home).headers["everywhere"]
@@ -158,7 +162,7 @@ def test_a_batch_is_its_users_in_every_group(loop: MemoryLoop) -> None:
         for headers in (user, root, user, root):
             groups.headers = [*headers, ("Idempotency-Key", "payment")]
             assert groups.ask(groups.home, "POST", "/v1/batch", {"ops": ops}).status == 200
-        assert [value_of(groups, each) for each in (KEY, "0")] == [b"2", b"2"]
+        assert [value_of(groups, counter) for counter in (KEY, "0")] == [b"2", b"2"]
         for node in (groups.home, groups.other):
             names = [name for name, _ in node.service.machine.idempotency_keys.export_results()]
             assert list(map(idempotency_keys.user_of_scoped_key, names)) == ["everywhere", "root"]
@@ -167,7 +171,7 @@ def test_a_batch_is_its_users_in_every_group(loop: MemoryLoop) -> None:
         groups.close()
 
 
-def test_what_another_group_has_claimed_counts_as_read(
+def test_item_claimed_in_other_group_counts_toward_batch_read_limit(
     groups: Groups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     groups.move("g2")
@@ -181,5 +185,6 @@ def test_what_another_group_has_claimed_counts_as_read(
     here = [{"put": {"key": "0", "value": "x" * 100}}, {"get": {"key": "0"}}]
     both = groups.ask(groups.home, "POST", "/v1/batch", {"ops": batch["ops"] + here}).json
     assert "error" in both["results"][-1]
-    monkeypatch.setattr(large_requests, "MAX_READ_BYTES", 100)  # an error would deny that it has claimed
+    # an error would hide the applied claim
+    monkeypatch.setattr(large_requests, "MAX_READ_BYTES", 100)
     assert groups.ask(groups.home, "POST", "/v1/batch", batch).json["results"] is None

@@ -1,4 +1,4 @@
-"""Lets continuous backups do their background work at once, without threads."""
+"""Fixtures that run a continuous backup's background work inline, without threads."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The names and the format of a continuous backup's objects, and the places that are refused."""
+"""Tests for BackupBucket: object names, the object format, and validation of the destination."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ A = "a" * 16
 B = "b" * 16
 
 
-def test_a_server_that_replaces_objects_is_refused() -> None:
+def test_store_that_ignores_if_none_match_is_rejected() -> None:
     class Careless(MemoryStore):
         def put(self, path: str, file: Any, **_: Any) -> Any:
             return super().put(path, file)
@@ -33,7 +33,7 @@ def test_a_server_that_replaces_objects_is_refused() -> None:
         BackupBucket("there", Careless()).try_claim_ownership(A)
 
 
-def test_names_are_flat_and_of_one_width_and_are_sorted_here() -> None:
+def test_object_names_are_flat_and_parse_back_into_sorted_chain() -> None:
     chain = BackupChain(
         A,
         B,
@@ -48,7 +48,7 @@ def test_names_are_flat_and_of_one_width_and_are_sorted_here() -> None:
     assert (listed.segments, listed.snapshots) == (chain.segments, chain.snapshots)
 
 
-def test_each_change_of_an_object_is_noticed() -> None:
+def test_renamed_truncated_or_modified_object_is_reported_corrupt() -> None:
     store = MemoryStore()
     bucket = BackupBucket("there", store)
     bucket.create("one", b"content")
@@ -63,7 +63,7 @@ def test_each_change_of_an_object_is_noticed() -> None:
                 bucket.read("one")
 
 
-def test_a_later_format_is_not_called_damage(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_newer_object_format_is_reported_as_from_later_release(monkeypatch: pytest.MonkeyPatch) -> None:
     bucket = BackupBucket("there", MemoryStore())
     with monkeypatch.context() as later:
         later.setattr(bucket_module, "_VERSION", b"\x02")
@@ -72,18 +72,20 @@ def test_a_later_format_is_not_called_damage(monkeypatch: pytest.MonkeyPatch) ->
         bucket.read("one")
 
 
-def test_a_directory_is_private_and_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_directory_and_objects_are_owner_only_and_fsynced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     synced: list[int] = []
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor).st_ino))
     directory = tmp_path / "backup"
     BackupBucket.from_url(str(directory), create=True).create("one", b"")
-    found = [each.stat() for each in (*directory.iterdir(), directory)]
-    assert synced == [each.st_ino for each in found]
-    assert [each.st_mode & 0o777 for each in found] == [0o600, 0o700]
+    stats = [path.stat() for path in (*directory.iterdir(), directory)]
+    assert synced == [stat.st_ino for stat in stats]
+    assert [stat.st_mode & 0o777 for stat in stats] == [0o600, 0o700]
 
 
 @pytest.mark.parametrize("is_mount_point", [False, True])
-def test_nothing_is_written_while_the_disk_is_away(tmp_path: Path, is_mount_point: bool) -> None:
+def test_bucket_fails_without_writing_while_disk_is_unmounted(tmp_path: Path, is_mount_point: bool) -> None:
     directory = tmp_path / "backup"
     away = tmp_path / "away"
     bucket = BackupBucket.from_url(str(directory), create=True)
@@ -100,14 +102,16 @@ def test_nothing_is_written_while_the_disk_is_away(tmp_path: Path, is_mount_poin
             use()
     assert (directory.exists(), list(directory.glob("*"))) == (is_mount_point, [])
 
-    # A disk that is mounted again may have other numbers, as this copy has.
+    # A remounted disk may have different device and inode numbers. This copy simulates that.
     shutil.copytree(away, directory, dirs_exist_ok=True)
     bucket.create("one", b"")
     (directory / "owner.raftkv").unlink()
     assert bucket.try_claim_ownership(A), "the same directory may be emptied"
 
 
-def test_a_disk_from_fstab_must_be_mounted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_destination_on_unmounted_fstab_disk_is_rejected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (point := tmp_path / "my disk").mkdir()
     row = f"server:/x {tmp_path}/my\\040disk nfs defaults 0 0\n"
     (fstab := tmp_path / "fstab").write_text(f"# {tmp_path}\n\n{row}")
@@ -122,15 +126,15 @@ def test_a_disk_from_fstab_must_be_mounted(tmp_path: Path, monkeypatch: pytest.M
     BackupBucket.from_url(f"{point}/backup", create=True)
 
 
-def test_mistakes_in_the_place_are_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_destination_is_rejected_with_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "file").touch()
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1")
     monkeypatch.delenv("AWS_ALLOW_HTTP", raising=False)
-    places = {
+    destinations = {
         f"{tmp_path}/file": "is a file",
         f"{tmp_path}/a/b": "/a isn't a directory",
         "s3://a": "ALLOW_HTTP",
     }
-    for url, why in places.items():
-        with pytest.raises(BackupError, match=why):
+    for url, reason in destinations.items():
+        with pytest.raises(BackupError, match=reason):
             BackupBucket.from_url(url, create=True)

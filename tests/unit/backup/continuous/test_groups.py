@@ -1,4 +1,4 @@
-"""A moment of a sharded store has all shards, and the groups that it had then."""
+"""Tests for point-in-time recovery of a sharded store, across shard moves and group changes."""
 
 from __future__ import annotations
 
@@ -47,18 +47,18 @@ def store() -> Iterator[Store]:
 
 
 def having(parts: dict[str, KvMachine]) -> list[str]:
-    """The groups that have all of the key's shard."""
-    found = [
+    """Return the groups that have a complete copy of the key's shard."""
+    names = [
         name
-        for name, each in parts.items()
-        if each.shards and each.shards.local_shards[SHARD].has_complete_copy
+        for name, machine in parts.items()
+        if machine.shards and machine.shards.local_shards[SHARD].has_complete_copy
     ]
-    assert all(parts[name].store.get(b"k") for name in found)
-    return found
+    assert all(parts[name].store.get(b"k") for name in names)
+    return names
 
 
 @pytest.mark.parametrize("skew_ms", [-9, 0, 9])
-async def test_each_moment_of_a_move_has_the_shard(store: Store, skew_ms: int) -> None:
+async def test_restore_to_any_time_during_move_has_complete_shard(store: Store, skew_ms: int) -> None:
     store.other.skew_ms = skew_ms
     copiers = await store.begin()
     store.now_ms = begin_ms = store.now_ms + 100
@@ -74,7 +74,9 @@ async def test_each_moment_of_a_move_has_the_shard(store: Store, skew_ms: int) -
 
 
 @pytest.mark.parametrize("has_snapshot", [False, True])
-async def test_a_shard_stays_if_the_backup_of_its_target_is_behind(store: Store, has_snapshot: bool) -> None:
+async def test_shard_is_restored_to_source_group_while_target_backup_lags(
+    store: Store, has_snapshot: bool
+) -> None:
     home, other = await store.begin()
     await store.move("g2")
     home.is_restorable = not has_snapshot
@@ -84,7 +86,7 @@ async def test_a_shard_stays_if_the_backup_of_its_target_is_behind(store: Store,
     assert having(store.restored(None)) == ["g2"]
 
 
-async def test_groups_come_and_go(store: Store) -> None:
+async def test_restore_contains_groups_that_existed_at_requested_time(store: Store) -> None:
     home = store.copier()
     alone_ms = store.now_ms
     store.now_ms += 10_000
@@ -106,7 +108,7 @@ async def test_groups_come_and_go(store: Store) -> None:
     assert (list(store.restored(together_ms)), list(store.restored(None))) == (["g1", "g2"], ["g1"])
 
 
-async def test_the_listed_periods_are_those_that_all_groups_have(store: Store) -> None:
+async def test_restore_windows_end_where_most_lagging_group_backup_ends(store: Store) -> None:
     home, other = await store.begin()
     for copiers in ([home, other], [home, other], [home]):
         store.now_ms += 10_000

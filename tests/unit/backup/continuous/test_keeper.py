@@ -1,4 +1,4 @@
-"""A running backup finds lost objects, heals, and deletes only what it can do without."""
+"""Tests for continuous backup maintenance: lost objects, scrubbing, retention and full buckets."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class SmallStore(MemoryStore):
 
 
 class Kept(World):
-    """A backup with a copier and a keeper. ``ahead_ms`` is the error of their machine's clock."""
+    """A backup with a copier and maintenance. ``ahead_ms`` is the backup host's clock skew."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -80,7 +80,7 @@ def world(monkeypatch: pytest.MonkeyPatch) -> Kept:
 
 @pytest.mark.parametrize("how", ["missing", "corrupt"])
 @pytest.mark.parametrize("what", ["segment", "first piece", "last piece"])
-def test_a_lost_object_raises_the_lag_until_a_new_snapshot(world: Kept, what: str, how: str) -> None:
+def test_lost_object_reduces_restorable_time_until_new_snapshot(world: Kept, what: str, how: str) -> None:
     times = written(world, 5)
     world.start()
     world.keep()
@@ -89,7 +89,7 @@ def test_a_lost_object_raises_the_lag_until_a_new_snapshot(world: Kept, what: st
     name = {"segment": chain.segment_name(chain.segments[3]), "first piece": first, "last piece": last}[what]
     world.spoil(name, how)
     world.keep(4)
-    assert sum(f"{name} is {how}" in each for each in world.warnings) == 1
+    assert sum(f"{name} is {how}" in warning for warning in world.warnings) == 1
     assert world.count("losses")
     if what == "segment":
         assert times[1] <= (world.running.restorable_until_s or 0) * 1000 < times[2]
@@ -105,7 +105,7 @@ def test_a_lost_object_raises_the_lag_until_a_new_snapshot(world: Kept, what: st
     assert (world.value_at(None), world.warnings) == (9, [])
 
 
-def test_an_emptied_bucket_gets_a_new_snapshot(world: Kept) -> None:
+def test_emptied_bucket_is_counted_as_loss_and_gets_new_snapshot(world: Kept) -> None:
     written(world, 2)
     world.start()
     world.bucket.delete(list(world.bucket.list_object_sizes()))
@@ -115,20 +115,20 @@ def test_an_emptied_bucket_gets_a_new_snapshot(world: Kept) -> None:
     assert world.value_at(None) == 1
 
 
-def test_the_loss_of_an_old_object_is_reported_but_needs_no_snapshot(world: Kept) -> None:
+def test_lost_old_segment_is_reported_but_backup_stays_restorable(world: Kept) -> None:
     written(world, 4, apart_ms=HOUR_MS, every_s=1)
     world.start()
     world.keep()
     chain = world.chain()
     world.store.delete(
-        name := chain.segment_name(next(each for each in chain.segments if each.last_index == 3))
+        name := chain.segment_name(next(segment for segment in chain.segments if segment.last_index == 3))
     )
     world.keep()
-    assert [name in each for each in world.warnings] == [True]
+    assert [name in warning for warning in world.warnings] == [True]
     assert world.running.is_restorable
 
 
-def test_what_a_second_process_merges_or_deletes_is_no_loss(world: Kept) -> None:
+def test_objects_pruned_by_second_process_are_not_reported_lost(world: Kept) -> None:
     written(world, 4, apart_ms=HOUR_MS, every_s=1)
     written(world, 4)
     world.now_ms += HOUR_MS
@@ -144,7 +144,7 @@ def test_what_a_second_process_merges_or_deletes_is_no_loss(world: Kept) -> None
     assert not world.warnings
 
 
-def test_reading_back_is_slow(world: Kept, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scrubbing_is_rate_limited(world: Kept, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.backup.continuous.maintenance._MAX_SCRUB_BYTES_PER_S", 20)
     written(world, 10)
     world.start()
@@ -157,7 +157,7 @@ def test_reading_back_is_slow(world: Kept, monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.parametrize("wrong", ["follower", "cluster"])
-def test_one_clock_that_is_ahead_deletes_nothing(world: Kept, wrong: str) -> None:
+def test_single_fast_clock_does_not_expire_backups_early(world: Kept, wrong: str) -> None:
     times = written(world, 6, apart_ms=HOUR_MS, every_s=1)
     if wrong == "cluster":
         world.now_ms += 1
@@ -165,11 +165,11 @@ def test_one_clock_that_is_ahead_deletes_nothing(world: Kept, wrong: str) -> Non
     world.start(retain_s=3.5 * 3600)
     world.ahead_ms = 1000 * HOUR_MS * (wrong == "follower")
     world.keep()
-    assert [world.value_at(each) for each in times[2:]] == [2, 3, 4, 5]
+    assert [world.value_at(time_ms) for time_ms in times[2:]] == [2, 3, 4, 5]
     assert world.chain().list_restore_windows()[0].since_ms > times[0], "what has expired is deleted"
 
 
-def test_jump_of_all_clocks_expires_old_backups_but_keeps_the_newest_state(world: Kept) -> None:
+def test_jump_of_all_clocks_expires_old_backups_but_keeps_newest_state(world: Kept) -> None:
     times = written(world, 6, apart_ms=HOUR_MS, every_s=1)
     world.home.skew_ms = 1000 * HOUR_MS
     world.ahead_ms = 1000 * HOUR_MS
@@ -181,9 +181,7 @@ def test_jump_of_all_clocks_expires_old_backups_but_keeps_the_newest_state(world
 
 
 @pytest.mark.parametrize("is_newest_damaged", [False, True])
-def test_a_full_bucket_keeps_the_newest_snapshot_that_can_be_read(
-    world: Kept, is_newest_damaged: bool
-) -> None:
+def test_pruning_full_bucket_keeps_newest_readable_snapshot(world: Kept, is_newest_damaged: bool) -> None:
     written(world, 4, apart_ms=HOUR_MS, every_s=1)
     world.now_ms += 10_000
     world.start(retain_s=10 * 3600)
@@ -210,7 +208,7 @@ def test_a_full_bucket_keeps_the_newest_snapshot_that_can_be_read(
     assert world.value_at(None) == 9
 
 
-def test_a_full_bucket_without_a_sound_snapshot_makes_room_for_one(world: Kept) -> None:
+def test_full_bucket_without_intact_snapshot_is_pruned_to_fit_new_snapshot(world: Kept) -> None:
     written(world, 20)
     world.start(retain_s=1)
     world.small.max_objects = len(world.bucket.list_object_sizes())
@@ -221,7 +219,7 @@ def test_a_full_bucket_without_a_sound_snapshot_makes_room_for_one(world: Kept) 
     assert world.value_at(None) == 19
 
 
-def test_a_full_bucket_keeps_the_log_for_a_snapshot_on_its_way(
+def test_full_bucket_keeps_log_segments_while_snapshot_is_in_progress(
     world: Kept, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written(world, 5)
@@ -234,32 +232,32 @@ def test_a_full_bucket_keeps_the_log_for_a_snapshot_on_its_way(
     assert world.chain().segments == before
 
 
-def test_other_files_are_left_alone(world: Kept) -> None:
+def test_unrelated_file_in_bucket_causes_no_warning(world: Kept) -> None:
     world.start()
     world.store.put("notes.txt", b"x")
     world.keep(2)
     assert not world.warnings
 
 
-def test_a_failed_snapshot_leaves_no_pieces(world: Kept) -> None:
+def test_failed_snapshot_leaves_no_chunks(world: Kept) -> None:
     world.small.max_objects = 1
     with pytest.raises(DestinationFull):
         world.copier()
     assert not world.chain().snapshot_ids_by_chunk
 
 
-def test_a_new_cause_is_shown_at_once() -> None:
+def test_warning_throttle_suppresses_only_recent_repeats_of_same_cause() -> None:
     shown = list[str]()
     now_s = 0.0
-    notices = WarningThrottle(shown.append, lambda: now_s)
+    throttle = WarningThrottle(shown.append, lambda: now_s)
     for text in ("a-1.log: refused", "a-2.log: refused", "another cluster"):
-        notices.warn("g1", text)
-    notices.warn("g2", "a-3.log: refused")
-    notices.reset_topic("g1")
-    notices.warn("g1", "a-4.log: refused")
+        throttle.warn("g1", text)
+    throttle.warn("g2", "a-3.log: refused")
+    throttle.reset_topic("g1")
+    throttle.warn("g1", "a-4.log: refused")
     now_s += 60
-    notices.warn("g1", "a-5.log: refused")
-    assert [each[:3] for each in shown] == ["a-1", "ano", "a-3", "a-4", "a-5"]
+    throttle.warn("g1", "a-5.log: refused")
+    assert [message[:3] for message in shown] == ["a-1", "ano", "a-3", "a-4", "a-5"]
 
 
 @pytest.mark.parametrize(("retain_s", "days"), [(None, 7), (9 * DAY_S, 9)])

@@ -1,4 +1,4 @@
-"""Each moment of a continuous backup is restored exactly, or the error names one that can be."""
+"""Tests for point-in-time recovery: a restore is exact, or its error suggests a restorable time."""
 
 from __future__ import annotations
 
@@ -35,7 +35,9 @@ def keep_up(world: World, retain_ms: int) -> None:
 
 
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.deep)])
-def test_every_kept_moment_matches_a_model(world: World, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restore_to_every_retained_time_matches_recorded_state(
+    world: World, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Two copiers write to one path, fall behind and restart, while segments are merged and expire."""
     monkeypatch.setattr(backup_module, "EXCERPT_ENTRIES", 4)
     monkeypatch.setattr(objects, "CHUNK_BYTES", 700)
@@ -66,18 +68,18 @@ def test_every_kept_moment_matches_a_model(world: World, seed: int, monkeypatch:
     assert not world.warnings
 
 
-def test_the_listed_periods_end_at_a_missing_object(world: World) -> None:
+def test_restore_window_ends_before_missing_segment(world: World) -> None:
     written(world, 5)
     ((first_ms, last_ms),) = list_restore_windows(world.bucket, None)
     assert (world.value_at(first_ms), world.value_at(last_ms)) == (None, 4)
     chain = world.chain()
-    with_writes = [each for each in chain.segments if each.last_index > each.after_index]
+    with_writes = [segment for segment in chain.segments if segment.last_index > segment.after_index]
     world.bucket.delete([chain.segment_name(with_writes[-2])])
     ((_, last_ms),) = list_restore_windows(world.bucket, None)
     assert world.value_at(last_ms) == 2
 
 
-def test_leases_expire_as_they_did(world: World) -> None:
+def test_restore_has_leased_key_only_before_lease_expired(world: World) -> None:
     copier = world.copier()
     world.home.execute(encode_grant(1000, 7))
     world.home.execute(encode_put(b"k", b"1", lease=7))
@@ -87,7 +89,7 @@ def test_leases_expire_as_they_did(world: World) -> None:
     assert [world.value_at(world.now_ms - 1000), world.value_at(None)] == [1, None]
 
 
-def test_a_moment_is_the_same_file_whatever_follows(world: World) -> None:
+def test_restore_to_same_time_is_identical_after_later_writes_and_merges(world: World) -> None:
     def chunks() -> list[bytes]:
         return list(filter(None, world.restored(moment)[""].export()))
 
@@ -98,7 +100,7 @@ def test_a_moment_is_the_same_file_whatever_follows(world: World) -> None:
     assert chunks() == before
 
 
-def test_an_idle_cluster_costs_few_objects_and_has_no_lag(world: World) -> None:
+def test_idle_cluster_produces_few_objects_and_bounded_lag(world: World) -> None:
     world.write(1)
     copier = world.copier(every_s=10)
     for _ in range(60):
@@ -112,7 +114,9 @@ def test_an_idle_cluster_costs_few_objects_and_has_no_lag(world: World) -> None:
     assert world.value_at(advised_ms(message)) == 1
 
 
-def test_there_is_lag_until_a_snapshot_is_stored(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_is_not_restorable_until_snapshot_is_stored(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def fail(*_: object) -> None:
         raise BackupError("no space")
 
@@ -131,13 +135,13 @@ def test_there_is_lag_until_a_snapshot_is_stored(world: World, monkeypatch: pyte
     assert (copier.restorable_until_s is not None, world.value_at(None)) == (True, 3)
 
 
-def test_a_failed_first_snapshot_is_repeated(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse() -> Iterator[None]:
+def test_failed_first_snapshot_is_retried(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail() -> Iterator[None]:
         raise NoQuorum("no leader")
 
     copier = world.copier(copies=False)
     with monkeypatch.context() as broken:
-        broken.setattr(world.home, "open_snapshot", refuse)
+        broken.setattr(world.home, "open_snapshot", fail)
         with pytest.raises(NoQuorum):
             copier.copy_new_entries()
     world.write(1)
@@ -145,13 +149,13 @@ def test_a_failed_first_snapshot_is_repeated(world: World, monkeypatch: pytest.M
     assert world.value_at(None) == 1
 
 
-def test_much_log_brings_a_snapshot_early(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_log_growth_triggers_early_snapshot(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copier_module, "EARLY_SNAPSHOT_LOG_BYTES", 0)
     written(world, 12)
     assert 1 < len(world.chain().snapshots) < 6
 
 
-def test_a_copier_that_is_too_far_behind_leaves_a_gap_and_says_so(world: World) -> None:
+def test_copier_behind_compacted_log_warns_and_resumes_after_gap(world: World) -> None:
     written(world, 2)
     lost = world.write(2)
     world.write(3)
@@ -165,10 +169,10 @@ def test_a_copier_that_is_too_far_behind_leaves_a_gap_and_says_so(world: World) 
 
 
 @pytest.mark.parametrize("how", ["missing", "corrupt"])
-def test_a_bad_segment_names_the_last_moment(world: World, how: str) -> None:
+def test_restore_past_bad_segment_fails_and_suggests_last_restorable_time(world: World, how: str) -> None:
     times = written(world, 5)
     chain = world.chain()
-    name = chain.segment_name(chain.segments[3])  # of the value 2
+    name = chain.segment_name(chain.segments[3])  # contains the write of value 2
     world.store.delete(name) if how == "missing" else world.store.put(name, b"x" * 99)
     for moment in (None, times[2], times[4]):
         message = refusal(world, moment)
@@ -177,7 +181,7 @@ def test_a_bad_segment_names_the_last_moment(world: World, how: str) -> None:
     assert world.value_at(advised_ms(message)) == 1
 
 
-def test_a_damaged_end_is_reported_and_copied_again(world: World) -> None:
+def test_corrupt_last_segment_fails_restore_until_copier_restarts(world: World) -> None:
     written(world, 3)
     chain = world.chain()
     world.store.put(chain.segment_name(chain.segments[-1]), b"")
@@ -186,7 +190,7 @@ def test_a_damaged_end_is_reported_and_copied_again(world: World) -> None:
     assert world.value_at(None) == 2
 
 
-def test_a_copier_begins_anew_after_a_missing_object(world: World) -> None:
+def test_restarted_copier_makes_backup_restorable_after_missing_segment(world: World) -> None:
     written(world, 3)
     chain = world.chain()
     world.store.delete(chain.segment_name(chain.segments[2]))
@@ -196,21 +200,23 @@ def test_a_copier_begins_anew_after_a_missing_object(world: World) -> None:
 
 
 @pytest.mark.parametrize("how", ["missing", "corrupt"])
-def test_an_older_snapshot_replaces_a_bad_one(
+def test_restore_falls_back_to_older_snapshot_if_newest_is_unreadable(
     world: World, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(objects, "CHUNK_BYTES", 300)
     written(world, 4, apart_ms=HOUR_MS, every_s=1)
     keep_up(world, 1)
     chain = world.chain()
-    older, newest = (chain.chunk_names(each)[0] for each in chain.snapshots)
+    older, newest = (chain.chunk_names(snapshot)[0] for snapshot in chain.snapshots)
     world.store.delete(newest) if how == "missing" else world.store.put(newest, b"x")
     assert world.value_at(None) == 3
     world.store.delete(older)
     assert f"{older} is missing. No earlier moment can be restored" in refusal(world, None)
 
 
-def test_segments_may_be_merged_during_a_restore(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restore_succeeds_if_segments_are_merged_concurrently(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def merge_first(*arguments: object) -> Iterator[bytes]:
         keep_up(world, 100 * HOUR_MS)
         return objects.read_snapshot(*arguments)  # type: ignore[arg-type]
@@ -221,17 +227,18 @@ def test_segments_may_be_merged_during_a_restore(world: World, monkeypatch: pyte
     assert (world.value_at(None), len(world.chain().segments)) == (4, 1)
 
 
-def test_upkeep_reports_damage_and_keeps_the_rest(world: World) -> None:
+def test_merge_reports_corrupt_segment_and_keeps_earlier_segments(world: World) -> None:
     times = written(world, 5)
     chain = world.chain()
     world.store.put(name := chain.segment_name(chain.segments[3]), b"x")
-    assert [each.name for each in compaction.merge_segments(world.bucket, chain, world.now_ms + HOUR_MS)] == [
-        name
-    ]
+    assert [
+        unreadable.name
+        for unreadable in compaction.merge_segments(world.bucket, chain, world.now_ms + HOUR_MS)
+    ] == [name]
     assert (chain.plan_restore(chain.segments[-1].last_index), world.value_at(times[1])) == (None, 1)
 
 
-def test_what_expires_without_a_later_snapshot(world: World) -> None:
+def test_sole_snapshot_and_its_log_expire_only_if_cluster_is_inactive(world: World) -> None:
     written(world, 3)
     chain = world.chain()
     later_ms = world.now_ms + 100 * HOUR_MS
@@ -247,7 +254,7 @@ def test_what_expires_without_a_later_snapshot(world: World) -> None:
 
 
 @pytest.mark.parametrize("skew_ms", [-1000 * HOUR_MS, 1000 * HOUR_MS])
-def test_a_wrong_clock_spoils_no_other_moments(world: World, skew_ms: int) -> None:
+def test_temporary_clock_skew_does_not_affect_restores_before_or_after(world: World, skew_ms: int) -> None:
     before = written(world, 3)
     world.home.skew_ms = skew_ms
     written(world, 2)
@@ -255,10 +262,10 @@ def test_a_wrong_clock_spoils_no_other_moments(world: World, skew_ms: int) -> No
     world.now_ms += 1000
     world.write(9)
     after = written(world, 3)
-    assert [world.value_at(each) for each in before + after] == [0, 1, 2] * 2
+    assert [world.value_at(time_ms) for time_ms in before + after] == [0, 1, 2] * 2
 
 
-def test_another_log_with_the_same_id_is_refused(world: World) -> None:
+def test_copier_rejects_diverged_log_with_same_cluster_id(world: World) -> None:
     written(world, 1)
     world.home.log = Log([Entry(Index(at), Term(2), EntryKind.NOOP, 0, b"") for at in (1, 2, 3)])
     with pytest.raises(BackupDivergedError):
@@ -266,7 +273,7 @@ def test_another_log_with_the_same_id_is_refused(world: World) -> None:
     assert world.value_at(None) == 0
 
 
-def test_entries_of_a_later_release_are_not_applied(world: World) -> None:
+def test_restore_rejects_entries_from_later_release(world: World) -> None:
     copier = world.copier()
     world.home.feature_level += 100
     world.write(1)

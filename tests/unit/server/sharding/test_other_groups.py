@@ -1,4 +1,4 @@
-"""The one way to other groups: which node is asked, and what counts as its answer."""
+"""Tests for requests to other groups: identity checks, failover, write outcomes and the connection pool."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ROOT_TOKEN = "of-the-node"
 
 @dataclass
 class Group:
-    """Two nodes, and the connections of another group's node to them."""
+    """Two fake nodes of a group, and the transport through which another group reaches them."""
 
     first: Node
     second: Node
@@ -40,9 +40,9 @@ class Group:
         return await self.others.send(self.urls, THEIRS, request, now() + timeout_s)
 
     async def status_of(self, request: ForwardedRequest, timeout_s: float = 60) -> int:
-        answer = await self.send(request, timeout_s)
-        await answer.read(now() + 60)
-        return answer.status
+        response = await self.send(request, timeout_s)
+        await response.read(now() + 60)
+        return response.status
 
 
 def now() -> float:
@@ -58,20 +58,20 @@ async def group() -> AsyncIterator[Group]:
         await others.close()
 
 
-async def test_requests_name_both_groups_and_only_calls_have_the_rights_of_the_node(group: Group) -> None:
+async def test_requests_name_both_groups_and_only_internal_calls_authorize_as_root(group: Group) -> None:
     assert await group.status_of(PUT) == 200
     assert await group.others.connect(group.urls, THEIRS).call("state", deadline=now() + 60) == 7
-    of_user, call = group.first.asked
-    for head in (of_user, call):
+    forwarded, call = group.first.asked
+    for head in (forwarded, call):
         assert "Raftkv-Sender: store/one/first\r\nRaftkv-Receiver: store/two/second\r\n" in head
-    assert "Authorization: Bearer of-a-user\r\n" in of_user
+    assert "Authorization: Bearer of-a-user\r\n" in forwarded
     assert f"Authorization: Bearer {ROOT_TOKEN}\r\n" in call
     assert await group.status_of(PUT._replace(headers={FORWARDED_HEADER: ""})) == 200
     assert "Authorization" not in group.first.asked[-1]
 
 
-async def test_a_key_that_was_released_after_a_lost_attempt_leaves_the_outcome_unknown(group: Group) -> None:
-    """Otherwise the client would make the write anew."""
+async def test_conflict_response_after_lost_attempt_has_unknown_outcome(group: Group) -> None:
+    """The 409 says that the idempotency key was released, so the client would otherwise repeat the write."""
     group.first.status = 0
     group.second.status = 409
     with pytest.raises(TimedOut) as failed:
@@ -80,12 +80,12 @@ async def test_a_key_that_was_released_after_a_lost_attempt_leaves_the_outcome_u
     assert await group.status_of(REPEATABLE) == 409
 
 
-async def test_a_health_check_counts_even_if_its_result_is_seen_late(group: Group) -> None:
+async def test_internal_call_succeeds_when_health_check_response_is_slow(group: Group) -> None:
     group.first.last_byte_delay_s = 2
     assert await group.others.connect([group.first.url], THEIRS).call("state", deadline=now() + 60) == 7
 
 
-async def test_a_node_tries_all_its_tokens_while_they_are_replaced(group: Group) -> None:
+async def test_transport_sends_all_node_tokens_and_tries_next_token_after_401(group: Group) -> None:
     assert await group.status_of(PUT) == 200
     assert f"Raftkv-Node-Token: {ROOT_TOKEN} the-next-one\r\n" in group.first.asked[0]
     group.first.status = 401
@@ -95,7 +95,9 @@ async def test_a_node_tries_all_its_tokens_while_they_are_replaced(group: Group)
 
 
 @pytest.mark.parametrize("stranger", [None, THEIRS._replace(cluster_id="a-restored-copy")])
-async def test_a_stranger_gets_no_requests(group: Group, stranger: GroupIdentity | None) -> None:
+async def test_node_with_wrong_or_missing_identity_is_skipped(
+    group: Group, stranger: GroupIdentity | None
+) -> None:
     group.first.identity = stranger
     assert await group.status_of(PUT) == 200
     assert await group.others.connect(group.urls, THEIRS).call("state", deadline=now() + 60) == 7
@@ -103,10 +105,10 @@ async def test_a_stranger_gets_no_requests(group: Group, stranger: GroupIdentity
 
 
 @pytest.mark.parametrize("stranger", [None, THEIRS._replace(cluster_id="a-restored-copy")])
-async def test_the_200_of_a_stranger_is_no_acknowledgement(
+async def test_200_with_wrong_or_missing_identity_is_not_treated_as_success(
     group: Group, stranger: GroupIdentity | None
 ) -> None:
-    """It has taken the address of a node since that has answered."""
+    """Another server has taken over the node's address since the node last responded."""
     assert await group.status_of(GET) == 200
     group.first.identity = stranger
     with pytest.raises(TimedOut) as failed:
@@ -118,40 +120,41 @@ async def test_the_200_of_a_stranger_is_no_acknowledgement(
         await group.send(GET)
 
 
-async def test_a_write_that_another_cluster_has_refused_goes_to_the_next_node(group: Group) -> None:
+async def test_write_rejected_with_421_by_other_cluster_is_retried_on_next_node(group: Group) -> None:
     assert await group.status_of(GET) == 200
     group.first.identity = THEIRS._replace(cluster_id="new")
     group.first.status = 421
     assert await group.status_of(PUT) == 200
 
 
-async def test_without_an_identity_any_cluster_may_answer_but_no_web_server(group: Group) -> None:
-    group.first.identity, group.second.identity = None, GroupIdentity("", "", "new")
+async def test_call_without_expected_identity_accepts_any_cluster_but_skips_non_nodes(group: Group) -> None:
+    group.first.identity = None
+    group.second.identity = GroupIdentity("", "", "new")
     assert await group.others.connect(group.urls, None).call("state", deadline=now() + 60) == 7
     assert not group.first.asked
 
 
-async def test_without_an_incarnation_only_that_group_of_that_store_is_asked(group: Group) -> None:
+async def test_call_without_expected_cluster_id_still_skips_node_of_other_store(group: Group) -> None:
     group.first.identity = THEIRS._replace(store_id="a-copy")
     any_incarnation = group.others.connect(group.urls, THEIRS._replace(cluster_id=""))
     assert await any_incarnation.call("state", deadline=now() + 60) == 7
     assert (len(group.first.asked), len(group.second.asked)) == (0, 1)
 
 
-async def test_a_write_on_a_closed_idle_connection_may_have_been_applied(group: Group) -> None:
-    """The node is asked again, but its refusal says nothing about the first copy."""
-    keeping = replace(group, others=HttpGroupTransport(None, lambda: [ROOT_TOKEN], 16))
-    keeping.others.get_local_identity = lambda: OWN
-    assert await keeping.status_of(REPEATABLE) == 200
+async def test_write_dropped_on_reused_connection_then_rejected_has_unknown_outcome(group: Group) -> None:
+    """The write is resent to the same node, whose rejection says nothing about the first attempt."""
+    pooled = replace(group, others=HttpGroupTransport(None, lambda: [ROOT_TOKEN], 16))
+    pooled.others.get_local_identity = lambda: OWN
+    assert await pooled.status_of(REPEATABLE) == 200
     group.first.status = group.second.status = 503
     group.first.requests_to_drop = 1
     with pytest.raises(TimedOut) as failed:
-        await keeping.send(REPEATABLE)
-    await keeping.others.close()
+        await pooled.send(REPEATABLE)
+    await pooled.others.close()
     assert (failed.value.outcome, len(group.first.asked)) == (Outcome.UNKNOWN, 3)
 
 
-async def test_a_node_that_hangs_costs_one_write(group: Group) -> None:
+async def test_hung_node_times_out_single_write_and_is_then_avoided(group: Group) -> None:
     assert await group.status_of(PUT) == 200
     group.first.hangs = True
     with pytest.raises(TimedOut) as failed:
@@ -162,14 +165,13 @@ async def test_a_node_that_hangs_costs_one_write(group: Group) -> None:
     assert len(group.first.asked) == 2
 
 
-async def test_a_node_that_has_hung_for_a_while_costs_nothing(group: Group) -> None:
+async def test_write_skips_node_that_hung_before_first_request(group: Group) -> None:
     group.first.hangs = True
     assert await group.status_of(PUT) == 200
     assert not group.first.asked
 
 
-async def test_a_request_that_waits_leaves_a_node_that_hangs(group: Group) -> None:
-    """... with what is left of its time."""
+async def test_long_poll_fails_over_from_hung_node_with_remaining_wait_time(group: Group) -> None:
     assert await group.status_of(GET) == 200
     group.first.hangs = True
     assert await group.status_of(GET._replace(wait_until=now() + 3600), 3630) == 200
@@ -183,7 +185,7 @@ async def test_a_request_that_waits_leaves_a_node_that_hangs(group: Group) -> No
     ("sent", "outcome", "status"),
     [(PUT, Outcome.NOT_APPLIED, 200), (REPEATABLE, Outcome.UNKNOWN, 200), (PUT, Outcome.UNKNOWN, None)],
 )
-async def test_a_node_without_a_quorum_is_left(
+async def test_write_fails_over_from_node_without_quorum_only_if_safe_to_retry(
     group: Group, sent: ForwardedRequest, outcome: Outcome, status: int | None
 ) -> None:
     group.first.status = 503
@@ -199,7 +201,7 @@ async def test_a_node_without_a_quorum_is_left(
 
 
 @pytest.mark.parametrize("later", [401, 503, 507])
-async def test_a_later_refusal_does_not_deny_an_earlier_attempt(group: Group, later: int) -> None:
+async def test_rejection_after_lost_attempt_has_unknown_outcome(group: Group, later: int) -> None:
     group.first.status = 0
     group.second.status = later
     with pytest.raises(TimedOut) as failed:
@@ -207,10 +209,10 @@ async def test_a_later_refusal_does_not_deny_an_earlier_attempt(group: Group, la
     assert (failed.value.outcome, len(group.second.asked)) == (Outcome.UNKNOWN, 1)
 
 
-async def test_a_lack_of_connections_does_not_deny_an_earlier_attempt(
+async def test_pool_exhaustion_after_lost_attempt_has_unknown_outcome(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def open_one(
+    async def send_or_overload(
         connections: GroupConnectionPool, url: str, request: ForwardedRequest, timeout_s: float
     ) -> StreamingResponse:
         if url == group.second.url and request.method == "PUT":
@@ -219,84 +221,84 @@ async def test_a_lack_of_connections_does_not_deny_an_earlier_attempt(
 
     original = GroupConnectionPool.send_request
     group.first.status = 0
-    monkeypatch.setattr(GroupConnectionPool, "send_request", open_one)
+    monkeypatch.setattr(GroupConnectionPool, "send_request", send_or_overload)
     with pytest.raises(RaftkvError) as failed:
         await group.send(REPEATABLE)
     assert failed.value.outcome is Outcome.UNKNOWN
 
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])
-async def test_a_write_whose_connection_breaks_is_sent_once(group: Group, method: str) -> None:
+async def test_non_idempotent_write_is_not_resent_after_connection_breaks(group: Group, method: str) -> None:
     group.first.status = 0
     with pytest.raises(TimedOut) as failed:
         await group.send(PUT._replace(method=method))
     assert (failed.value.outcome, len(group.first.asked), group.second.asked) == (Outcome.UNKNOWN, 1, [])
 
 
-async def test_only_repeatable_requests_reuse_connections(group: Group) -> None:
-    with_room = GroupConnectionPool(None, 4)
+async def test_only_idempotent_requests_reuse_connections(group: Group) -> None:
+    pool = GroupConnectionPool(None, 4)
     for request, connections in ((GET, 1), (REPEATABLE, 1), (PUT, 2), (PUT, 3), (GET, 3)):
-        with closing(await with_room.send_request(group.first.url, request, 60)) as response:
+        with closing(await pool.send_request(group.first.url, request, 60)) as response:
             await response.read()
         assert len(group.first.writers) == connections
-    await with_room.close()
+    await pool.close()
 
 
-async def test_idle_connections_count_towards_the_limit(group: Group) -> None:
-    four = GroupConnectionPool(None, 4)
-    with closing(await four.send_request(group.first.url, GET, 60)) as response:
+async def test_idle_connections_count_toward_pool_limit(group: Group) -> None:
+    pool = GroupConnectionPool(None, 4)
+    with closing(await pool.send_request(group.first.url, GET, 60)) as response:
         await response.read()
     watches = [
-        await four.send_request(group.second.url, GET._replace(path="/v1/watch"), 60) for _ in range(3)
+        await pool.send_request(group.second.url, GET._replace(path="/v1/watch"), 60) for _ in range(3)
     ]
     with pytest.raises(Overloaded):
-        await four.send_request(group.second.url, GET, 0)
+        await pool.send_request(group.second.url, GET, 0)
     for watch in watches:
         watch.close()
-    await four.close()
+    await pool.close()
 
 
-async def test_a_connection_that_was_closed_as_idle_is_free_again(group: Group) -> None:
-    four = GroupConnectionPool(None, 4)
-    with closing(await four.send_request(group.first.url, GET, 60)) as response:
+async def test_expired_idle_connection_frees_its_pool_slot(group: Group) -> None:
+    pool = GroupConnectionPool(None, 4)
+    with closing(await pool.send_request(group.first.url, GET, 60)) as response:
         await response.read()
     await asyncio.sleep(60)
     watches = [
-        await four.send_request(group.second.url, GET._replace(path="/v1/watch"), 60) for _ in range(4)
+        await pool.send_request(group.second.url, GET._replace(path="/v1/watch"), 60) for _ in range(4)
     ]
     assert [watch.status for watch in watches] == [200] * 4
-    await four.close()
+    await pool.close()
 
 
-async def test_only_a_quarter_of_the_connections_are_kept_alive(group: Group) -> None:
-    eight = GroupConnectionPool(None, 8)
-    for response in [await eight.send_request(group.first.url, GET, 60) for _ in range(8)]:
+async def test_pool_keeps_only_quarter_of_its_connections_alive(group: Group) -> None:
+    pool = GroupConnectionPool(None, 8)
+    for response in [await pool.send_request(group.first.url, GET, 60) for _ in range(8)]:
         with closing(response):
             await response.read()
     await asyncio.sleep(1)
     assert sum(not writer.is_closing() for writer in group.first.writers) == 2
-    await eight.close()
+    await pool.close()
 
 
-async def test_a_write_that_is_cut_off_by_a_stop_has_an_unknown_outcome(group: Group) -> None:
-    """Its connection was reused, so the transport would try another one."""
-    four = GroupConnectionPool(None, 4)
-    with closing(await four.send_request(group.first.url, GET, 60)) as response:
+async def test_pool_close_fails_pending_write_as_unanswered_and_new_write_as_unsent(group: Group) -> None:
+    """The pending write is on a reused connection, so the pool would normally retry it on a new one."""
+    pool = GroupConnectionPool(None, 4)
+    with closing(await pool.send_request(group.first.url, GET, 60)) as response:
         await response.read()
     group.first.hangs = True
-    writing = asyncio.create_task(four.send_request(group.first.url, REPEATABLE, 60))
+    writing = asyncio.create_task(pool.send_request(group.first.url, REPEATABLE, 60))
     await asyncio.sleep(1)
-    await four.close()
+    await pool.close()
     with pytest.raises(NoResponse, match="stopping"):
         await writing
     with pytest.raises(RequestNotSent, match="stopping"):
-        await four.send_request(group.first.url, PUT, 60)
+        await pool.send_request(group.first.url, PUT, 60)
 
 
-async def test_a_write_has_an_unknown_outcome_only_once_it_has_a_connection(
+async def test_failed_write_is_reported_as_unsent_only_if_connecting_failed(
     group: Group, loop: MemoryLoop
 ) -> None:
-    four = GroupConnectionPool(None, 4)
+    pool = GroupConnectionPool(None, 4)
     loop.sockets.partition_counts[str(urlsplit(group.first.url).port)] += 1
     group.second.hangs = True
     for url, failure in (
@@ -305,34 +307,34 @@ async def test_a_write_has_an_unknown_outcome_only_once_it_has_a_connection(
         (group.second.url, NoResponse),
     ):
         with pytest.raises(failure):
-            await four.send_request(url, PUT, 5)
-    await four.close()
+            await pool.send_request(url, PUT, 5)
+    await pool.close()
 
 
-async def test_a_stream_that_stalls_fails(group: Group) -> None:
+async def test_stalled_response_stream_times_out_after_60_seconds(group: Group) -> None:
     watch = await group.send(GET._replace(path="/v1/watch"))
     with pytest.raises(TimedOut, match="sent nothing for 60 s"):
         await watch.read(now() + 3600)
 
 
-async def test_a_response_that_is_dropped_frees_its_connection(group: Group) -> None:
-    one = GroupConnectionPool(None, 1)
+async def test_garbage_collected_response_frees_its_connection(group: Group) -> None:
+    pool = GroupConnectionPool(None, 1)
     for _ in range(2):
-        assert (await one.send_request(group.first.url, GET._replace(path="/v1/watch"), 60)).status == 200
-    await one.close()
+        assert (await pool.send_request(group.first.url, GET._replace(path="/v1/watch"), 60)).status == 200
+    await pool.close()
 
 
-async def test_a_group_that_is_down_has_applied_nothing(group: Group) -> None:
-    nobody = ["http://127.0.0.1:1"]
+async def test_write_to_unreachable_group_raises_no_quorum_as_not_applied(group: Group) -> None:
+    unreachable_urls = ["http://127.0.0.1:1"]
     with pytest.raises(NoQuorum, match="connection refused") as refused:
-        await group.others.send(nobody, THEIRS, PUT, now() + 60)
+        await group.others.send(unreachable_urls, THEIRS, PUT, now() + 60)
     assert refused.value.outcome is Outcome.NOT_APPLIED
     with pytest.raises(NoQuorum):
-        await group.others.connect(nobody, None).call("state", deadline=now())
+        await group.others.connect(unreachable_urls, None).call("state", deadline=now())
 
 
-async def test_connections_are_limited(group: Group) -> None:
-    """Forwarded requests must leave file descriptors for the log, and connections for the moves of shards."""
+async def test_connection_limit_blocks_forwarded_requests_but_not_internal_calls(group: Group) -> None:
+    """Forwarded requests must leave file descriptors for the log, and connections for shard moves."""
     watches = [
         await group.send(GET._replace(path="/v1/watch"))
         for _ in range(group.others.max_long_running_requests)
@@ -343,7 +345,7 @@ async def test_connections_are_limited(group: Group) -> None:
     assert await group.others.connect(group.urls, THEIRS).call("state", deadline=now() + 60) == 7
     leaving, waiting = (asyncio.create_task(group.send(GET)) for _ in range(2))
     await asyncio.sleep(0)
-    assert [piece async for piece in unread.chunks] == [b"\x07"]
+    assert [chunk async for chunk in unread.chunks] == [b"\x07"]
     unread.close()
     leaving.cancel()  # just after it was offered the connection
     assert (await waiting).status == 200
@@ -352,7 +354,7 @@ async def test_connections_are_limited(group: Group) -> None:
 
 
 @pytest.mark.parametrize(("open_files", "forwarded"), [(1024, 192), (65_536, 35_280)])
-def test_clients_and_other_groups_share_the_open_files(
+def test_client_and_group_connection_limits_fit_within_open_file_limit(
     monkeypatch: pytest.MonkeyPatch, open_files: int, forwarded: int
 ) -> None:
     monkeypatch.setattr("resource.getrlimit", lambda _: (open_files, open_files))

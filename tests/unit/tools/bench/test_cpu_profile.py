@@ -1,4 +1,4 @@
-"""How scripts/bench profile assigns py-spy's samples."""
+"""Tests for how ``scripts/bench profile`` attributes py-spy samples to components."""
 
 from __future__ import annotations
 
@@ -44,18 +44,18 @@ TURN = ["run (uvloop/__init__.py:48)", "Driver._run_turn (raftkv/server/driver.p
         ),
     ],
 )
-def test_a_sample_belongs_to_its_innermost_known_frame(stack: list[str], part: str) -> None:
+def test_sample_is_attributed_to_innermost_known_frame(stack: list[str], part: str) -> None:
     assert part_of(stack) == part
 
 
-def test_shares_of_the_event_loop_thread() -> None:
+def test_cpu_shares_count_only_event_loop_thread_samples() -> None:
     disk = ["Thread.run (threading.py:982)", "Disk._run (raftkv/storage/disk.py:99)"]
     lines = [f"{';'.join(PLAIN)} 3", f"{';'.join(LOOP)};f (x y.py:1) 1", f"{';'.join(disk)} 100"]
     assert shares_of("\n".join(lines)) == {"REST API": 0.75, "aiohttp: other": 0.25}
 
 
-def test_table() -> None:
-    one = Profile(1000.0, {"kernel: epoll": 10.0, "event loop": 2.5}, disk_us=7.5, followers_us=40.0)
-    rows = dict(line.strip("| ").split(" | ") for line in table({"PUT": one}).splitlines()[2:])
+def test_profile_table_shows_component_times_and_leader_total() -> None:
+    profile = Profile(1000.0, {"kernel: epoll": 10.0, "event loop": 2.5}, disk_us=7.5, followers_us=40.0)
+    rows = dict(line.strip("| ").split(" | ") for line in table({"PUT": profile}).splitlines()[2:])
     assert (rows["kernel: epoll"], rows["aiohttp: other"]) == ("10.0", "0.0")
     assert (rows["**leader**"], rows["**followers, together**"]) == ("20.0", "40.0")

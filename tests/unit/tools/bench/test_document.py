@@ -1,4 +1,4 @@
-"""Each benchmark replaces only its own section of a page."""
+"""Tests for writing benchmark results into marked sections of the benchmarks page."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tools.bench.workloads.bench import GROUPS
 TEXT = "a\n<!-- one: begin -->\nold\n<!-- one: end -->\nb\n<!-- two: begin -->\n<!-- two: end -->\nc\n"
 
 
-def test_only_the_own_section_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_section_replaces_only_named_section(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "document.md"
     path.write_text(TEXT)
     monkeypatch.setattr(document, "BENCHMARKS", path)
@@ -31,7 +31,7 @@ def test_only_the_own_section_is_replaced(tmp_path: Path, monkeypatch: pytest.Mo
     "name",
     ["archive", "django", "failover", "queues", "recovery", *(f"workloads {group}" for group in GROUPS)],
 )
-def test_pages_have_the_sections(name: str) -> None:
+def test_benchmarks_page_has_single_marker_pair_per_section(name: str) -> None:
     script = f"scripts/bench {name}"
     text = document.BENCHMARKS.read_text()
     assert text.count(f"<!-- {script}: begin -->\n") == text.count(f"<!-- {script}: end -->\n") == 1
@@ -46,7 +46,7 @@ def test_pages_have_the_sections(name: str) -> None:
         (None, None, False),
     ],
 )
-def test_a_python_without_optimizations_is_reported(
+def test_interpreter_description_flags_unoptimized_python_build(
     monkeypatch: pytest.MonkeyPatch, flag: str | None, arguments: str | None, is_slow: bool
 ) -> None:
     values = {"PGO_PROF_USE_FLAG": flag, "CONFIG_ARGS": arguments}

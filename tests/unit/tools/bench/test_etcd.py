@@ -1,4 +1,4 @@
-"""The benchmarks use the etcd that the user names."""
+"""Tests for how the benchmarks locate the etcd binary."""
 
 import sysconfig
 from pathlib import Path
@@ -10,7 +10,7 @@ from tools.bench.common.harness import Host, RunError
 
 
 @pytest.mark.parametrize("is_named", [False, True])
-def test_the_variable_wins_over_the_path_and_both_over_the_etcd_of_the_tests(
+def test_find_etcd_prefers_env_variable_then_path_outside_virtualenv(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_named: bool
 ) -> None:
     on_path = tmp_path / "etcd"
@@ -22,7 +22,9 @@ def test_the_variable_wins_over_the_path_and_both_over_the_etcd_of_the_tests(
     assert find_etcd() == (named if is_named else on_path)
 
 
-async def test_no_other_etcd_replaces_a_missing_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_configured_etcd_binary_raises_instead_of_falling_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("ETCD", "/missing/etcd")
     with pytest.raises(RunError, match="no program /missing/etcd"):
         async with running_etcd_cluster(tmp_path, [Host()]):

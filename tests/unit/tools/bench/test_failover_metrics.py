@@ -1,4 +1,4 @@
-"""Metrics of scripts/bench failover."""
+"""Tests for the metrics of ``scripts/bench failover``."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ STARTED_AT = 100.0
 
 
 def ack(sent_s: float, acked_s: float) -> Ack:
-    """Seconds from the fault."""
+    """Return an ``Ack``, given times in seconds relative to the fault."""
     return Ack(STARTED_AT + sent_s, STARTED_AT + acked_s)
 
 
@@ -30,8 +30,7 @@ def round_of(acks: Sequence[Ack], injected_s: float = 0.0) -> Round:
     return make_round(acks, {}, (), started_at=STARTED_AT, injected_at=STARTED_AT + injected_s)
 
 
-def test_recovery_counts_only_writes_sent_after_the_fault() -> None:
-    """Not those sent before it, or while it was injected."""
+def test_recovery_time_counts_only_writes_sent_after_fault_injection() -> None:
     acks = [ack(-0.2, -0.1), ack(-0.1, 0.02), ack(0.01, 0.03), ack(0.05, 0.3), ack(0.04, 0.2), ack(0.3, 0.4)]
     result = round_of(acks, injected_s=0.035)
     assert result.recovery_ms == pytest.approx(200)
@@ -39,13 +38,13 @@ def test_recovery_counts_only_writes_sent_after_the_fault() -> None:
     assert result.acked == 6
 
 
-def test_the_longest_gap_ends_after_the_fault() -> None:
+def test_longest_gap_counts_only_gaps_ending_after_fault() -> None:
     assert longest_gap_s([9.0, 1.0, 8.0, 5.0, 5.5], since=5.2) == 2.5
     assert longest_gap_s([1.0, 5.0, 5.5], since=3.0) == 4.0
     assert longest_gap_s([1.0, 5.0], since=5.0) == 0.0
 
 
-def test_metrics_before_the_fault() -> None:
+def test_baseline_latency_and_gap_come_from_window_before_fault() -> None:
     before = [ack(-0.9, -0.8), ack(-0.31, -0.3), ack(-0.28, -0.25), ack(-0.2, -0.1)]
     result = round_of([*before, ack(0.0, 0.5)])
     assert result.before_ms == pytest.approx(30)  # median of 10, 30 and 100
@@ -53,7 +52,7 @@ def test_metrics_before_the_fault() -> None:
     assert result.gap_ms == pytest.approx(600)
 
 
-def test_bins() -> None:
+def test_bins_count_only_times_inside_window_around_fault() -> None:
     middle = round(BEFORE_S / BIN_S)
     times_s = [-BEFORE_S - 0.001, -BEFORE_S + 0.001, -0.001, 0.001, 0.009, AFTER_S - 0.001, AFTER_S + 0.001]
     counts = bins(times_s)

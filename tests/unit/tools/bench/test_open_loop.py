@@ -1,4 +1,4 @@
-"""The open-loop load of scripts/bench move-shards."""
+"""Tests for the open-loop load generator of ``scripts/bench move-shards``."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_requests_do_not_wait_for_earlier_responses() -> None:
     assert [transport.written for transport in transports] == [[REQUEST], [REQUEST]]
 
 
-def test_a_response_counts_once_it_is_complete() -> None:
+def test_latency_is_recorded_only_when_response_is_complete() -> None:
     queue = RequestQueue(lambda: REQUEST)
     connection, _ = connect(queue)
     queue.add(1.0)
@@ -145,7 +145,7 @@ async def serving(respond: Callable[[int], bytes | None]) -> AsyncIterator[tuple
         await server.all_closed.wait()
 
 
-async def test_it_runs_until_the_other_task_is_done() -> None:
+async def test_open_loop_sends_requests_until_given_task_finishes() -> None:
     async with serving(lambda _: CREATED) as (server, address):
         run = await run_open_loop(address, lambda: REQUEST, 1_000, server.until_hundred_requests())
     assert server.requests >= 100
@@ -154,13 +154,13 @@ async def test_it_runs_until_the_other_task_is_done() -> None:
     assert 0 < run.p50_ms <= run.p99_ms
 
 
-async def test_unanswered_requests_are_failures() -> None:
+async def test_requests_without_response_count_as_failed() -> None:
     async with serving(lambda n: None if n in (10, 20) else CREATED) as (server, address):
         run = await run_open_loop(address, lambda: REQUEST, 1_000, server.until_hundred_requests())
     assert run.failed == 2
 
 
-def test_percentile() -> None:
+def test_percentile_uses_nearest_rank_and_rejects_empty_input() -> None:
     values = [float(n) for n in range(200, 0, -1)]
     assert [percentile(values, percent) for percent in (50, 99, 100)] == [100, 198, 200]
     assert percentile([7.0], 50) == 7

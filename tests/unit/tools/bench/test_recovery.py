@@ -1,9 +1,9 @@
-"""The table of the recovery from overload."""
+"""Tests for the result table of the overload recovery benchmark."""
 
 from tools.bench.recovery import BEFORE_S, PAUSE_S, RUN_S, Call, Load, judge
 
 
-def test_a_row_has_the_failures_the_last_slow_second_and_the_lost_locks() -> None:
+def test_recovery_row_reports_failures_last_slow_second_and_lost_locks() -> None:
     load = Load([], 1, 0)
     resumed_s = BEFORE_S + PAUSE_S
     load.calls = [Call(second, 0.002 if second < BEFORE_S else 0.004, False) for second in range(RUN_S)]

@@ -1,21 +1,21 @@
-"""docs/operations/sites.md shows what scripts/bench sites measures."""
+"""Tests that docs/operations/sites.md matches the measurements of ``scripts/bench sites``."""
 
 from __future__ import annotations
 
 from tools.bench.sites import PAGE, PROBES, SETTINGS, table
 
 
-def test_the_page_recommends_the_settings_that_were_measured() -> None:
+def test_sites_page_recommends_benchmarked_settings() -> None:
     for round_trip_ms, options in SETTINGS.items():
         assert f"| up to {round_trip_ms} ms | `{options}` |" in PAGE.read_text()
 
 
-def test_the_page_has_figures_for_each_kind_of_request() -> None:
+def test_sites_page_has_row_for_each_benchmarked_request_type() -> None:
     for probe in PROBES:
         assert f"| {probe.title} | another site |" in PAGE.read_text()
 
 
-def test_each_layout_is_a_column() -> None:
+def test_latency_table_has_column_for_each_site_layout() -> None:
     columns = {"three": {("write", "here"): 1234.4}, "two": {("write", "here"): 2.6}}
     assert table(columns).splitlines() == [
         "| milliseconds | client at | three | two |",

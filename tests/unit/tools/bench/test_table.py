@@ -1,4 +1,4 @@
-"""Turns and medians of scripts/bench workloads."""
+"""Tests for the result table of ``scripts/bench workloads``."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tools.bench.workloads.table import Row
 
 
 class Recorded:
-    """A store that fails when its figures have run out."""
+    """A store that returns canned measurements, and fails when they run out."""
 
     def __init__(self, name: str, *figures: float) -> None:
         self.name = name
@@ -20,7 +20,7 @@ class Recorded:
         return self.figures.pop()
 
 
-async def test_a_failure_costs_only_its_own_figure() -> None:
+async def test_row_marks_failed_store_and_keeps_medians_of_other_stores() -> None:
     row = Row("work", Recorded.measure)
     figures = await row.take_turns([Recorded(NEW, 1, 9, 2), Recorded(OLD, 1), Recorded(ETCD, 5, 4, 6)], 3)
     assert row.line([NEW, OLD, ETCD], figures) == "| work | 2 | failed | 5 |"

@@ -1,4 +1,4 @@
-"""The verdict of the soak test finds leaks, and accepts plateaus, on samples that are made up."""
+"""Tests for the soak test's leak detection, using synthetic samples."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ CYCLE_S = 600
 CYCLES = 5
 MIB = 1 << 20
 
-# A shape gives what is added to a resource, after a number of cycles.
+# Maps the number of elapsed cycles to a resource's extra usage.
 Shape = Callable[[float], float]
 
 
 def recording_of(field: str, shape: Shape, kept_s: float = 300) -> Recording:
     """Return a run of one process. All its resources have bursts, and rare dips."""
-    chance = random.Random(1)
-    cycles = [Cycle(each * CYCLE_S, (each + 1) * CYCLE_S) for each in range(CYCLES)]
+    rng = random.Random(1)
+    cycles = [Cycle(number * CYCLE_S, (number + 1) * CYCLE_S) for number in range(CYCLES)]
     recording = Recording(cycles=cycles, ending=Ending("", ["n1"], {}))
     for time_s in range(0, CYCLES * CYCLE_S, 5):
-        (noise,) = chance.choices((-3, 0, 1, 20), weights=(1, 12, 4, 3))
+        (noise,) = rng.choices((-3, 0, 1, 20), weights=(1, 12, 4, 3))
         values = {"memory_bytes": (60 + noise) * MIB, "files": 9 + noise, "sockets": 9 + noise, "threads": 4}
         values[field] += int(shape(time_s / CYCLE_S))
         recording.samples.append(
@@ -53,7 +53,7 @@ PLATEAUS: dict[str, tuple[str, Shape]] = {
 
 
 @pytest.mark.parametrize("name", LEAKS)
-def test_a_leak_fails(name: str) -> None:
+def test_growing_resource_usage_is_reported_as_leak(name: str) -> None:
     field, shape = LEAKS[name]
     (violation,) = violations_of(recording_of(field, shape))
     assert violation.startswith("n1 still grows")
@@ -61,27 +61,28 @@ def test_a_leak_fails(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", PLATEAUS)
-def test_a_plateau_passes(name: str) -> None:
+def test_resource_usage_that_plateaus_is_not_reported_as_leak(name: str) -> None:
     assert not list(violations_of(recording_of(*PLATEAUS[name])))
 
 
-def test_a_restart_cannot_hide_a_leak() -> None:
+def test_process_restart_during_soak_run_is_violation() -> None:
+    """A restart could hide a leak."""
     recording = recording_of(*PLATEAUS["flat"])
     recording.samples[-1].usage["n1"].pid += 1
     assert list(violations_of(recording)) == ["n1 has not run from the upgrade to the end"]
 
 
-def test_a_limit_that_is_rarely_reached_fails() -> None:
+def test_soak_run_with_too_few_log_wraparounds_is_violation() -> None:
     recording = recording_of(*PLATEAUS["flat"], kept_s=2 * CYCLE_S)
     assert list(violations_of(recording)) == ["the log has wrapped around 2 times, but 3 are needed"]
 
 
-def test_a_wrap_replaces_all_that_was_kept() -> None:
+def test_wraparound_counts_only_when_whole_retained_range_is_replaced() -> None:
     assert count_wraps([(0, 5), (0, 50), (5, 60)]) == 0
     assert count_wraps([(0, 5), (6, 10), (9, 14), (11, 20)]) == 2
 
 
-def test_a_run_that_broke_off_can_be_read_and_fails(tmp_path: Path) -> None:
+def test_interrupted_soak_recording_is_readable_and_reported_as_unfinished(tmp_path: Path) -> None:
     recording = recording_of(*PLATEAUS["flat"])
     path = tmp_path / "samples.jsonl"
     for sample in recording.samples:

@@ -1,4 +1,4 @@
-"""The checker of the access workload accepts refusals and failures, and nothing else."""
+"""Tests for the access workload's checker: unauthorized requests must be rejected or fail."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tools.nemesis import access
 PARAMS = {"request": "GET /v1/kv/a"}
 
 
-def test_refusals_and_failures_are_valid() -> None:
+def test_access_checker_accepts_401_403_and_failed_requests() -> None:
     requests = [
         *(request("intrude", 1, 2, status=status, params=PARAMS) for status in (401, 403)),
         request("intrude", 1, 2, status=503, outcome=RecordedOutcome.FAIL, params=PARAMS),
@@ -21,11 +21,11 @@ def test_refusals_and_failures_are_valid() -> None:
 
 
 @pytest.mark.parametrize("status", [200, 201, 404, 409])
-def test_any_other_response_is_a_violation(status: int) -> None:
+def test_access_checker_reports_unauthorized_request_that_was_served(status: int) -> None:
     (violation,) = access.check_responses([request("intrude", 1, 2, status=status, params=PARAMS)], {})
     assert f"got {status} for GET /v1/kv/a" in violation
 
 
-def test_a_write_without_a_response_is_found_in_the_data() -> None:
+def test_access_checker_reports_forbidden_key_in_final_data() -> None:
     (violation,) = access.check_responses([], final_data(change_log((1, f"{access.FORBIDDEN_KEYS}7", ""))))
     assert "was written without permission" in violation

@@ -1,4 +1,4 @@
-"""Costly commands must be rejected. Slow relays limit the bandwidth."""
+"""Tests for the client that sends expensive commands, and for relay bandwidth limits."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ async def send(status: int, body: dict[str, Any], directory: Path) -> None:
         await send_costly_commands(Node("n1", connection.port, 0, directory, host=connection.host), 0)
 
 
-async def test_a_costly_command_may_be_rejected(tmp_path: Path) -> None:
+async def test_expensive_command_client_accepts_not_applied_rejections(tmp_path: Path) -> None:
     await send(413, TOO_COSTLY, tmp_path)
     await send(503, {"outcome": "not_applied"}, tmp_path)
 
@@ -31,12 +31,14 @@ async def test_a_costly_command_may_be_rejected(tmp_path: Path) -> None:
     ("status", "body"),
     [(200, {"revision": 7}), (413, TOO_COSTLY | {"outcome": "unknown"}), (413, {"code": "too_large"})],
 )
-async def test_any_other_response_is_a_bug(status: int, body: dict[str, Any], tmp_path: Path) -> None:
+async def test_expensive_command_client_fails_on_success_or_wrong_rejection(
+    status: int, body: dict[str, Any], tmp_path: Path
+) -> None:
     with pytest.raises(AssertionError):
         await send(status, body, tmp_path)
 
 
-def test_connections_share_the_bandwidth_of_a_relay(tmp_path: Path) -> None:
+def test_relay_bandwidth_is_shared_per_direction(tmp_path: Path) -> None:
     source = Host("h1", 8001, 9001, tmp_path)
     target = Host("h2", 8002, 9002, tmp_path)
     relay = TcpRelay(source, target)

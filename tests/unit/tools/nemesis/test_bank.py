@@ -1,4 +1,4 @@
-"""The checker of the bank workload accepts valid requests, and rejects invalid ones."""
+"""Tests for the bank workload's checker."""
 
 from __future__ import annotations
 
@@ -41,9 +41,9 @@ def succeeded(revision: int, *values: tuple[int, int]) -> dict[str, Any]:
 def items(revision: int) -> list[dict[str, Any]]:
     changes = [LOG.at(key, revision) for key in ACCOUNTS]
     return [
-        {"key": each.key, "value": each.value, "mod_revision": each.revision, "version": each.version}
-        for each in changes
-        if each is not None
+        {"key": change.key, "value": change.value, "mod_revision": change.revision, "version": change.version}
+        for change in changes
+        if change is not None
     ]
 
 
@@ -62,7 +62,7 @@ def txn(call: float, params: dict[str, Any], response: dict[str, Any]) -> Reques
 
 
 def log_with(*changes: tuple[int, str, str]) -> ChangeLog:
-    return change_log(*((each.revision, each.key, each.value) for each in LOG.changes), *changes)
+    return change_log(*((change.revision, change.key, change.value) for change in LOG.changes), *changes)
 
 
 SETUP = txn(0, SET_UP, succeeded(1, *[(100, 1)] * len(ACCOUNTS)))
@@ -88,7 +88,7 @@ def violations(*requests: Request, log: ChangeLog = LOG) -> list[str]:
     ],
     ids=["responses", "unknown", "retried", "not applied", "old revisions", "early"],
 )
-def test_valid_requests(requests: list[Request]) -> None:
+def test_bank_checker_accepts_requests_consistent_with_change_log(requests: list[Request]) -> None:
     assert violations(*requests) == []
 
 
@@ -129,13 +129,14 @@ def test_valid_requests(requests: list[Request]) -> None:
         ([*BOTH, total(3, 1, at=2)], [], "returned {"),
     ],
 )
-def test_invalid_requests(requests: list[Request], changes: list[tuple[int, str, str]], message: str) -> None:
-    found = violations(*requests, log=log_with(*changes))
-    assert any(message in violation for violation in found), found
+def test_bank_checker_reports_requests_inconsistent_with_change_log(
+    requests: list[Request], changes: list[tuple[int, str, str]], message: str
+) -> None:
+    reported = violations(*requests, log=log_with(*changes))
+    assert any(message in violation for violation in reported), reported
 
 
-def test_the_total_is_checked() -> None:
-    """Even if the data matches the change log."""
+def test_bank_checker_reports_wrong_total_even_if_read_matches_change_log() -> None:
     lost = change_log(*((1, key, "100") for key in ACCOUNTS[1:]), (1, "w/{bank}/done/set-up", "set-up-0"))
     rest = [{"key": key, "value": "100", "mod_revision": 1, "version": 1} for key in ACCOUNTS[1:]]
     read = request("total", 2, 3, response={"revision": 1, "items": rest})

@@ -1,4 +1,4 @@
-"""The change log must be consistent, and match the responses that clients received."""
+"""Tests for checking the change log, both internally and against the clients' history."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ DELETED = Operation("c", Delete(b"a"), 0.0, 1.0, RecordedOutcome.OK, DeleteResul
 NEVER = RevisionTimes([])
 
 
-def test_queries() -> None:
+def test_change_log_returns_key_state_at_given_revision() -> None:
     assert LOG.at("a", 1) is None
     assert LOG.at("a", 3) == Change(2, "a", "1", 2, 1)
     assert LOG.at("a", 4) == Change(4, "a", "2", 2, 2)
@@ -44,7 +44,7 @@ def test_queries() -> None:
         ([Change(1, "a", "1", 1, 1), Change(1, "a", "2", 1, 1)], "twice"),
     ],
 )
-def test_inconsistent_logs(changes: list[Change], message: str) -> None:
+def test_change_log_check_reports_impossible_change_sequences(changes: list[Change], message: str) -> None:
     assert any(message in violation for violation in ChangeLog(changes).check())
 
 
@@ -55,7 +55,7 @@ def test_inconsistent_logs(changes: list[Change], message: str) -> None:
         [put(2, "1", 1), put(4, "2", 2), UNKNOWN_DELETE, UNKNOWN_DELETE],
     ],
 )
-def test_matching_histories(history: History) -> None:
+def test_history_matching_change_log_has_no_violations(history: History) -> None:
     assert check_history(LOG, history, NEVER) == []
 
 
@@ -73,20 +73,20 @@ def test_matching_histories(history: History) -> None:
     ],
     ids=["not requested", "version", "value", "lost", "two changes"],
 )
-def test_other_histories(history: History, message: str) -> None:
-    found = check_history(LOG, history, NEVER)
-    assert found
-    assert all(message in violation for violation in found)
+def test_history_contradicting_change_log_is_reported(history: History, message: str) -> None:
+    violations = check_history(LOG, history, NEVER)
+    assert violations
+    assert all(message in violation for violation in violations)
 
 
-def test_a_revision_seen_before_its_request() -> None:
+def test_revision_seen_before_its_write_was_requested_is_violation() -> None:
     history = [put(2, "1", 1), put(4, "2", 2, call=5.0), UNKNOWN_DELETE]
     early = request("progress", 4.9, 4.9, response={"revision": 4})
     (violation,) = check_history(LOG, history, revision_times(early))
     assert "revision 4 was seen before" in violation
 
 
-def test_revision_times() -> None:
+def test_revision_times_give_highest_revision_so_far_and_first_seen_time() -> None:
     times = revision_times(
         request("a", 0, 1.0, response={"revision": 3}),
         request("b", 0, 2.0, response={"revision": 2}),

@@ -1,4 +1,4 @@
-"""Checks of the final state, limits of recoveries, and the report."""
+"""Tests for the nemesis final-state checks, recovery time limits and report."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def state(data: Data = DATA, revision: int = 5) -> NodeState:
     return NodeState((revision, data), (revision, data))
 
 
-def test_equal_nodes() -> None:
+def test_nodes_with_equal_final_state_have_no_violations() -> None:
     assert compare_states({"n1": state(), "n2": state(dict(DATA))}) == []
 
 
@@ -47,21 +47,21 @@ def test_equal_nodes() -> None:
     ids=["less", "more", "value", "mod_revision", "version", "create_revision", "store"],
 )
 @pytest.mark.parametrize("level", ["stale", "linearizable"])
-def test_unequal_nodes(other: NodeState, message: str, level: str) -> None:
+def test_node_with_different_data_or_revision_is_reported(other: NodeState, message: str, level: str) -> None:
     same = state().stale
     different = other.stale
-    found = NodeState(different, same) if level == "stale" else NodeState(same, different)
-    (violation,) = compare_states({"n1": state(), "n2": found})
+    node_state = NodeState(different, same) if level == "stale" else NodeState(same, different)
+    (violation,) = compare_states({"n1": state(), "n2": node_state})
     assert message in violation
     assert f"n2's {level}" in violation
 
 
-def test_stale_and_linearizable_data_must_be_equal() -> None:
+def test_mismatch_between_stale_and_linearizable_data_is_reported() -> None:
     assert compare_states({"n1": NodeState((5, DATA), (5, {})), "n2": state()})
 
 
 def put(value: bytes, revision: int | None, version: int = 1) -> Operation:
-    """Of the key ``a``. Without a revision, the outcome is unknown."""
+    """Return a put of the key ``a``. Without a revision, its outcome is unknown."""
     if revision is None:
         return Operation("c", Put(b"a", value), 0.0, math.inf, RecordedOutcome.UNKNOWN)
     return Operation("c", Put(b"a", value), 0.0, 1.0, RecordedOutcome.OK, WriteResult(revision, version))
@@ -86,7 +86,7 @@ A2 = {b"a": Item(b"y", 1, 2, 2)}
     ],
     ids=["put", "delete", "unknown put", "unknown", "read"],
 )
-def test_no_lost_writes(history: History, data: Data) -> None:
+def test_final_data_consistent_with_history_has_no_lost_writes(history: History, data: Data) -> None:
     assert find_lost_writes(history, data) == []
 
 
@@ -102,12 +102,14 @@ def test_no_lost_writes(history: History, data: Data) -> None:
     ],
     ids=["gone", "older", "value", "version", "deleted", "older than acknowledged"],
 )
-def test_lost_writes(history: History, data: Data) -> None:
+def test_acknowledged_write_not_reflected_in_final_data_is_reported_lost(
+    history: History, data: Data
+) -> None:
     (violation,) = find_lost_writes(history, data)
     assert "b'a'" in violation
 
 
-def test_recovery_counts_once_the_node_and_a_majority_serve() -> None:
+def test_recovery_time_is_measured_from_when_node_and_majority_are_up() -> None:
     """n1 was always up. n5 completed the majority, and n2 started last."""
     names = ("n1", "n2", "n5")
     recovery = recovery_of([{"n1": (0.0, 3.5), "n2": (4.0, 4.5), "n5": (3.0, 3.25)}])
@@ -120,7 +122,7 @@ def test_recovery_counts_once_the_node_and_a_majority_serve() -> None:
     )
 
 
-def test_recovery_counts_once_a_majority_of_each_group_serves() -> None:
+def test_recovery_time_is_measured_from_when_every_group_has_majority() -> None:
     assert recovery_of([{"a": (0.0, 4.5), "b": (0.0, 4.0)}, {"c": (4.0, 5.0)}]).responses_s == (0.5, 0.0, 1.0)
 
 
@@ -133,21 +135,21 @@ def test_recovery_counts_once_a_majority_of_each_group_serves() -> None:
         (Recovery(5.1, (5.0, 5.0), (0.1, 0.1), TWO), False),
     ],
 )
-def test_recovery_limits(recovery: Recovery, ok: bool) -> None:
+def test_recovery_is_ok_only_within_startup_and_response_time_limits(recovery: Recovery, ok: bool) -> None:
     assert recovery.ok == ok
 
 
-def test_reports_add_up() -> None:
-    one = Report(recoveries=[Recovery(1.0, (0.0,), (1.0,), ("n1",))], seconds=10.0)
+def test_merged_report_combines_operations_faults_and_violations() -> None:
+    report = Report(recoveries=[Recovery(1.0, (0.0,), (1.0,), ("n1",))], seconds=10.0)
     other = Report(violations=["bad"])
     other.recoveries.append(Recovery(0.5, (0.0, 0.0), (0.5, 2.5), TWO))
-    one.operations.update((kind_of(o.action), outcome_of(o)) for o in (put(b"x", 1), put(b"y", None)))
+    report.operations.update((kind_of(o.action), outcome_of(o)) for o in (put(b"x", 1), put(b"y", None)))
     other.operations["put", "ok"] += 1
     other.faults["kill"] += 1
-    one.add(other)
-    document = one.to_json()
+    report.add(other)
+    document = report.to_json()
     assert document["operations"] == {"put": {"ok": 2, "unknown": 1}}
     assert (document["rounds"], document["total_faults"], document["slowest_recovery_s"]) == (2, 1, 2.5)
-    table = one.table(["slow-disk: strace is not installed"])
+    table = report.table(["slow-disk: strace is not installed"])
     assert "bad" in table
     assert "NOT TESTED: slow-disk" in table

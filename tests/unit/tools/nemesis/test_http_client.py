@@ -1,4 +1,4 @@
-"""What clients record for every response of a node, and for missing ones."""
+"""Tests for how the nemesis HTTP clients send requests and record their outcomes."""
 
 from __future__ import annotations
 
@@ -62,7 +62,9 @@ REVISIONS = {
         ),
     ],
 )
-async def test_responses(action: Action, handler: Handler, result: Result) -> None:
+async def test_definite_response_is_recorded_as_ok_with_parsed_result(
+    action: Action, handler: Handler, result: Result
+) -> None:
     async with server(handler) as connection:
         operation = await perform(connection, "c", action, TIMEOUT_MS)
     assert (operation.client, operation.action, operation.outcome) == ("c", action, RecordedOutcome.OK)
@@ -74,7 +76,9 @@ async def test_responses(action: Action, handler: Handler, result: Result) -> No
 @pytest.mark.parametrize(
     ("result", "outcome"), [("not_applied", RecordedOutcome.FAIL), ("unknown", RecordedOutcome.UNKNOWN)]
 )
-async def test_errors(status: int, result: str, outcome: RecordedOutcome) -> None:
+async def test_unavailable_response_is_recorded_as_fail_or_unknown_per_its_body(
+    status: int, result: str, outcome: RecordedOutcome
+) -> None:
     async with server(respond(status, {"outcome": result})) as connection:
         operation = await perform(connection, "c", Put(b"a", b"v"), TIMEOUT_MS)
     assert (operation.outcome, operation.result) == (outcome, None)
@@ -91,18 +95,18 @@ async def test_errors(status: int, result: str, outcome: RecordedOutcome) -> Non
         (Get(b"a"), respond(304, b"", REVISIONS)),
     ],
 )
-async def test_unexpected_responses(action: Action, handler: Handler) -> None:
+async def test_unexpected_status_or_inconsistent_body_raises(action: Action, handler: Handler) -> None:
     async with server(handler) as connection:
         with pytest.raises(UnexpectedResponse):
             await perform(connection, "c", action, TIMEOUT_MS)
 
 
-async def test_a_refused_connection_is_a_failure() -> None:
+async def test_refused_connection_is_recorded_as_failure() -> None:
     operation = await perform(Connection("127.0.0.1", PORT), "c", Put(b"a", b"v"), TIMEOUT_MS)
     assert operation.outcome is RecordedOutcome.FAIL
 
 
-async def test_after_a_broken_connection_the_outcome_is_unknown() -> None:
+async def test_broken_connection_is_recorded_as_unknown_and_not_retried() -> None:
     """The request isn't retried, even on a reused connection, where HTTP clients often do that."""
     methods: list[str] = []
 
@@ -119,7 +123,7 @@ async def test_after_a_broken_connection_the_outcome_is_unknown() -> None:
     assert len(methods) == 3
 
 
-async def test_after_a_timeout_the_outcome_is_unknown() -> None:
+async def test_timed_out_request_is_recorded_as_unknown() -> None:
     hanging = asyncio.Event()
 
     async def hang(request: web.BaseRequest) -> web.Response:
@@ -141,7 +145,9 @@ async def test_after_a_timeout_the_outcome_is_unknown() -> None:
         (Condition(ConditionKind.REVISION_NOT_IN, (3,)), ("If-None-Match", '"3"')),
     ],
 )
-async def test_condition_headers(condition: Condition, header: tuple[str, str]) -> None:
+async def test_condition_is_sent_as_if_match_or_if_none_match_header(
+    condition: Condition, header: tuple[str, str]
+) -> None:
     requests: list[web.BaseRequest] = []
 
     async def record(request: web.BaseRequest) -> web.Response:
@@ -154,7 +160,7 @@ async def test_condition_headers(condition: Condition, header: tuple[str, str]) 
     assert requests[0].rel_url.raw_path == "/v1/kv/x%2F1"
 
 
-async def test_stale_reads() -> None:
+async def test_stale_read_sends_consistency_parameter_and_default_read_does_not() -> None:
     levels: list[str] = []
 
     async def record(request: web.BaseRequest) -> web.Response:
@@ -167,8 +173,7 @@ async def test_stale_reads() -> None:
     assert levels == ["stale", ""]
 
 
-async def test_consistency_parameters() -> None:
-    """The connection counts how often it was opened."""
+async def test_extra_read_parameters_are_sent_and_connection_opens_are_counted() -> None:
     queries: list[str] = []
 
     async def record(request: web.BaseRequest) -> web.Response:
@@ -199,7 +204,7 @@ class LockClient(WorkloadClient):
         (respond(504, {"outcome": "unknown"}), RecordedOutcome.UNKNOWN, 504),
     ],
 )
-async def test_workload_clients_record_requests(
+async def test_workload_client_records_request_with_outcome_and_status(
     handler: Handler, outcome: RecordedOutcome, status: int
 ) -> None:
     requests: list[Request] = []
@@ -215,7 +220,7 @@ async def test_workload_clients_record_requests(
 
 
 @pytest.mark.parametrize("status", [404, 500])
-async def test_workload_clients_reject_unexpected_responses(status: int) -> None:
+async def test_workload_client_raises_on_unexpected_status(status: int) -> None:
     async with server(respond(status, {})) as connection:
         client = LockClient("w.1", [f"{connection.host}:{connection.port}"], Random(1), lambda request: None)
         with pytest.raises(UnexpectedResponse, match=str(status)):
@@ -223,21 +228,21 @@ async def test_workload_clients_reject_unexpected_responses(status: int) -> None
         client.close()
 
 
-async def test_a_workload_client_without_a_server() -> None:
+async def test_workload_client_reports_failure_when_server_is_unreachable() -> None:
     requests: list[Request] = []
     client = WorkloadClient("w.1", [f"127.0.0.1:{PORT}"], Random(1), requests.append)
     request = await client.send("grant", "POST", "/v1/leases", {})
     assert (request.outcome, request.ok, request.revision) == (RecordedOutcome.FAIL, False, None)
 
 
-def test_requests_are_written_and_read(tmp_path: Path) -> None:
+def test_recorded_requests_survive_json_file_round_trip(tmp_path: Path) -> None:
     unknown = Request("w.1", "txn", 1.5, math.inf, RecordedOutcome.UNKNOWN, params={"id": "w.1-1"})
     done = Request("w.1", "txn", 1.5, 2.5, RecordedOutcome.OK, 200, {"id": "w.1-1"}, {"revision": 4})
     (tmp_path / "requests").write_text(to_json(unknown) + to_json(done))
     assert read_requests(tmp_path / "requests") == [unknown, done]
 
 
-def test_flatten_exception_groups() -> None:
+def test_flatten_yields_leaves_of_nested_exception_groups() -> None:
     one = UnexpectedResponse("a 400")
     other = UnexpectedResponse("a 500")
     assert list(flatten(ExceptionGroup("", [ExceptionGroup("", [one]), other]))) == [one, other]

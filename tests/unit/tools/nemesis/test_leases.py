@@ -1,4 +1,4 @@
-"""The checkers of the lease and lock workloads accept valid requests, and reject invalid ones."""
+"""Tests for the checkers of the lease and lock workloads."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def seen(at: float, revision: int = 3) -> Request:
     return request("progress", at - 0.01, at, response={"revision": revision})
 
 
-def no_such_lease(what: str, at: float) -> Request:
-    return request(what, at - 0.01, at, status=404, params=LEASE, response={"code": "no_such_lease"})
+def no_such_lease(kind: str, at: float) -> Request:
+    return request(kind, at - 0.01, at, status=404, params=LEASE, response={"code": "no_such_lease"})
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,7 @@ def no_such_lease(what: str, at: float) -> Request:
     ],
     ids=["renewed", "expired", "revoked", "unknown keepalive", "unknown put", "put with TTL"],
 )
-def test_valid_leases(requests: list[Request]) -> None:
+def test_lease_checker_accepts_key_deletion_after_ttl_or_revocation(requests: list[Request]) -> None:
     assert all_violations(leases, requests, ENDED) == []
 
 
@@ -65,7 +65,9 @@ def test_valid_leases(requests: list[Request]) -> None:
     ],
     ids=["early", "later revision", "error", "revoked later", "TTL", "not deleted", "lost", "other lease"],
 )
-def test_invalid_leases(requests: list[Request], log: ChangeLog, message: str) -> None:
+def test_lease_checker_reports_early_expiry_and_lost_or_leftover_keys(
+    requests: list[Request], log: ChangeLog, message: str
+) -> None:
     (violation,) = all_violations(leases, requests, log)
     assert message in violation
 
@@ -79,8 +81,8 @@ def params(token: int, lease: int = 7) -> dict[str, Any]:
 
 def acquired(at: float, token: int, client: str, waited: float = 0.0, **rest: float) -> Request:
     body = {"lease": token + 100, "fencing_token": token}
-    given = {"lock": "one", "ttl_ms": 1_000, **rest}
-    return request("acquire", at - 0.1 - waited, at, client=client, params=given, response=body)
+    acquire_params = {"lock": "one", "ttl_ms": 1_000, **rest}
+    return request("acquire", at - 0.1 - waited, at, client=client, params=acquire_params, response=body)
 
 
 def renewed(at: float, token: int, client: str) -> Request:
@@ -111,7 +113,7 @@ EMPTY = change_log()
         (
             [acquired(1.0, 3, "a", waited=1.5), acquired(1.25, 4, "b")],
             EMPTY,
-        ),  # it waited, so the TTL may be over
+        ),  # the client waited, so the TTL may have elapsed
         ([acquired(1.0, 3, "a", renewed=0.3), acquired(1.35, 4, "b")], EMPTY),
         ([acquired(1.0, 3, "a"), wrote(1.3, 3, 5), acquired(2.1, 4, "b"), wrote(2.3, 4, 6)], WRITTEN),
         (
@@ -121,7 +123,9 @@ EMPTY = change_log()
     ],
     ids=["renewed", "released", "waited", "with a lease", "accepted writes", "rejected write"],
 )
-def test_valid_locks(requests: list[Request], log: ChangeLog) -> None:
+def test_lock_checker_accepts_successive_holders_with_increasing_tokens(
+    requests: list[Request], log: ChangeLog
+) -> None:
     assert all_violations(locks, requests, log) == []
 
 
@@ -146,6 +150,8 @@ def test_valid_locks(requests: list[Request], log: ChangeLog) -> None:
         ([], change_log((5, FENCE, f"{4:012}"), (6, FENCE, f"{3:012}")), "was written with token"),
     ],
 )
-def test_invalid_locks(requests: list[Request], log: ChangeLog, message: str) -> None:
-    found = all_violations(locks, requests, log)
-    assert any(message in violation for violation in found), found
+def test_lock_checker_reports_overlapping_holders_and_fencing_violations(
+    requests: list[Request], log: ChangeLog, message: str
+) -> None:
+    violations = all_violations(locks, requests, log)
+    assert any(message in violation for violation in violations), violations

@@ -1,4 +1,4 @@
-"""Membership changes: requests are repeated and counted, and hosts are reused."""
+"""Tests for the nemesis membership changes: retries, response counts and host reuse."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def names(nodes: Sequence[Node]) -> list[str]:
     return [node.name for node in nodes]
 
 
-def test_initial_and_new_nodes(membership: Membership) -> None:
+def test_initial_nodes_get_cluster_list_and_new_node_gets_join_urls(membership: Membership) -> None:
     n1, _, _ = membership.members
     assert n1.cluster == "n1=relay:h1,n2=relay:h2,n3=relay:h3"
     assert n1.options == ("--advertise-peer", "relay:h1", "--segment-bytes", "4096")
@@ -77,7 +77,7 @@ def test_initial_and_new_nodes(membership: Membership) -> None:
         membership.new_node()
 
 
-def test_hosts_are_reused_and_ids_are_not(membership: Membership) -> None:
+def test_new_node_reuses_discarded_host_but_gets_fresh_id(membership: Membership) -> None:
     changes: list[list[str]] = []
     membership.on_change = lambda: changes.append(names(membership.members))
     _, n2, _ = membership.members
@@ -92,7 +92,7 @@ def test_hosts_are_reused_and_ids_are_not(membership: Membership) -> None:
     assert names(membership.all_nodes) == ["n1", "n2", "n3", "n4", "n5"]
 
 
-async def test_rejected_changes_are_repeated_and_counted(membership: Membership) -> None:
+async def test_failed_membership_requests_are_retried_and_counted_by_outcome(membership: Membership) -> None:
     _, n2, _ = membership.members
     results: list[Result] = [
         reply(503, outcome="not_applied"),
@@ -107,25 +107,27 @@ async def test_rejected_changes_are_repeated_and_counted(membership: Membership)
     await membership.remove(fake.cluster, n2)
     assert membership.responses == {"not_applied": 2, "no response": 2, "unknown": 1, "done": 1}
     assert {(method, path) for method, _, path in fake.requests[:6]} == {("DELETE", "/v1/cluster/members/n2")}
-    assert {name for _, name, _ in fake.requests[:3]} == {"n1", "n2", "n3"}  # in turn
+    assert {name for _, name, _ in fake.requests[:3]} == {"n1", "n2", "n3"}  # round robin
 
 
 @pytest.mark.parametrize("status", [400, 404, 500])
-async def test_unexpected_responses_fail(membership: Membership, status: int) -> None:
+async def test_membership_change_fails_on_unexpected_status(membership: Membership, status: int) -> None:
     with pytest.raises(AssertionError, match=str(status)):
         await membership.remove(
             FakeCluster([reply(status, outcome="not_applied")]).cluster, membership.members[0]
         )
 
 
-async def test_changes_have_a_deadline(membership: Membership, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_membership_change_stops_retrying_at_deadline(
+    membership: Membership, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "CHANGE_DEADLINE_S", 0.0)
     rejections: list[Result] = [reply(503, outcome="not_applied")] * 1_000
     with pytest.raises(AssertionError, match="DELETE"):
         await membership.remove(FakeCluster(rejections).cluster, membership.members[0])
 
 
-async def test_a_replacement_is_complete_when_the_node_is_a_voter(membership: Membership) -> None:
+async def test_member_replacement_waits_until_new_node_is_committed_voter(membership: Membership) -> None:
     dead = membership.members[0]
     n4 = membership.new_node()
     listings: list[Result] = [
@@ -152,11 +154,13 @@ async def test_a_replacement_is_complete_when_the_node_is_a_voter(membership: Me
     ],
     ids=["voters", "learner", "joint", "not committed", "rejected", "no response"],
 )
-async def test_voters(membership: Membership, result: Result, expected: list[str] | None) -> None:
+async def test_voters_returns_none_unless_membership_is_committed_and_stable(
+    membership: Membership, result: Result, expected: list[str] | None
+) -> None:
     assert await voters(FakeCluster([result]).cluster, membership.members[0]) == expected
 
 
-async def test_all_nodes_must_agree_on_the_members(membership: Membership) -> None:
+async def test_check_members_reports_node_with_different_member_list(membership: Membership) -> None:
     right = listing("n1", "n2", "n3")
     wrong = listing("n1", "n2", "n4")
     assert await check_members(FakeCluster([right] * 3, membership.members).cluster) == []
@@ -174,7 +178,7 @@ async def test_all_nodes_must_agree_on_the_members(membership: Membership) -> No
         ((3, 0), None, ["n1", "n2"]),
     ],
 )
-def test_select_nodes(
+def test_select_nodes_maps_ranks_to_distinct_nodes(
     membership: Membership, ranks: tuple[int, ...], count: int | None, expected: list[str]
 ) -> None:
     assert names(select_nodes(membership.members, ranks, count)) == expected

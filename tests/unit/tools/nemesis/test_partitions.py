@@ -1,4 +1,4 @@
-"""The checker of the partition workload accepts valid observations, and rejects invalid ones."""
+"""Tests for the partition workload's checker."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tools.nemesis.request_log import Request
 
 
 def seen(at: float, token: int, client: str, looked_s: float = 0.0) -> Request:
-    """``looked_s``: for how long the worker was paused while it looked."""
+    """Return an ownership observation, during which the worker was paused for ``looked_s``."""
     return request("own partitions", at, at + looked_s, client=client, response={"owned": {"3": token}})
 
 
@@ -22,7 +22,7 @@ def seen(at: float, token: int, client: str, looked_s: float = 0.0) -> Request:
     ],
     ids=["one after the other", "paused"],
 )
-def test_valid_owners(requests: list[Request]) -> None:
+def test_partition_checker_accepts_successive_owners(requests: list[Request]) -> None:
     assert partitions.check_responses(requests, {}) == []
 
 
@@ -36,13 +36,15 @@ def test_valid_owners(requests: list[Request]) -> None:
     ],
     ids=["overlap", "decreasing token", "same token", "long overlap"],
 )
-def test_invalid_owners(requests: list[Request]) -> None:
+def test_partition_checker_reports_overlapping_owners_or_non_increasing_tokens(
+    requests: list[Request],
+) -> None:
     violations = partitions.check_responses(requests, {})
     assert violations
     assert all("partition 3 has two owners" in violation for violation in violations)
 
 
-def test_late_writes() -> None:
+def test_partition_checker_reports_write_by_former_owner() -> None:
     key = f"{partitions.FENCED_KEYS}3"
     assert (
         partitions.check([], change_log((1, key, "05"), (2, key, "05"), (3, key, "07")), revision_times())

@@ -1,4 +1,4 @@
-"""The bugs that the nemesis plants leave no trace."""
+"""Tests that the bugs planted by the nemesis are undone afterwards."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ BARRIER_BUGS = ("reads-without-readindex", "reads-without-vote", "lease-reads-wi
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_bugs_are_removed_afterwards(name: str) -> None:
+def test_read_barrier_is_patched_only_by_read_bugs_and_restored_afterwards(name: str) -> None:
     before = Driver.__dict__["read_barrier"]
     with planted(name):
         assert (Driver.__dict__["read_barrier"] is not before) == (name in BARRIER_BUGS)

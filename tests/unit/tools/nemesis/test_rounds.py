@@ -1,4 +1,4 @@
-"""How many rounds a run has, and whether it passes."""
+"""Tests for the number of rounds in a nemesis run, and its exit code."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ FAILED = Report(workloads=INCOMPLETE.workloads, seconds=30, violations=["a write
         pytest.param([INCOMPLETE, INCOMPLETE, FAILED], 1, id="a violation in an extra round"),
     ],
 )
-def test_only_missing_cases_get_more_rounds(
+def test_extra_rounds_run_only_while_coverage_is_missing_and_nothing_failed(
     rounds: list[Report], exit_code: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    left = iter(rounds)
-    monkeypatch.setattr(nemesis, "run_one", lambda *_: next(left))
+    remaining = iter(rounds)
+    monkeypatch.setattr(nemesis, "run_one", lambda *_: next(remaining))
     machine = nemesis.Machine(frozenset(), namespaces=False, not_tested=[])
     assert nemesis.run_all(nemesis.parse_arguments(["--minutes", "1"]), tmp_path, machine) == exit_code
-    assert list(left) == []
+    assert list(remaining) == []

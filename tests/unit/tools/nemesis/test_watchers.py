@@ -1,4 +1,4 @@
-"""The checkers of the watch and consistency workloads accept valid requests, and reject invalid ones."""
+"""Tests for the checkers of the watch and read consistency workloads, and for workload coverage."""
 
 from __future__ import annotations
 
@@ -30,8 +30,9 @@ EMPTY = revision_times()
 
 
 def events_of(streams: Sequence[Sequence[Any]]) -> list[Request]:
-    """Requests of a watcher of ``w/``. An event is (id, index in the change log) or ("progress", id,
-    revision).
+    """Return the requests of a watcher of ``w/``.
+
+    An event is (id, index in the change log) or ("progress", id, revision).
     """
     requests = []
     for number, events in enumerate(streams, 1):
@@ -75,7 +76,9 @@ REST = [("4", 4), ("5", 5), ("6", 6)]
     ],
     ids=["one stream", "progress", "resumed within a revision", "resumed twice", "empty stream"],
 )
-def test_valid_watches(streams: Sequence[Sequence[Any]]) -> None:
+def test_watch_checker_accepts_complete_ordered_events_across_resumes(
+    streams: Sequence[Sequence[Any]],
+) -> None:
     assert watchers.check(events_of(streams), LOG, EMPTY) == []
 
 
@@ -96,7 +99,9 @@ def test_valid_watches(streams: Sequence[Sequence[Any]]) -> None:
         ([[BEGIN, ("2", 1), *TWO[1:], *REST]], "has the id 2, not 2.1"),
     ],
 )
-def test_invalid_watches(streams: Sequence[Sequence[Any]], message: str) -> None:
+def test_watch_checker_reports_lost_duplicated_or_misordered_events(
+    streams: Sequence[Sequence[Any]], message: str
+) -> None:
     (violation,) = watchers.check(events_of(streams), LOG, EMPTY)
     assert message in violation
 
@@ -111,14 +116,16 @@ def test_invalid_watches(streams: Sequence[Sequence[Any]], message: str) -> None
         ({"event": "compacted"}, "unexpected event"),
     ],
 )
-def test_invalid_events(change: dict[str, Any], message: str) -> None:
+def test_watch_checker_reports_event_that_differs_from_change_log(
+    change: dict[str, Any], message: str
+) -> None:
     requests = events_of([[BEGIN, *TWO, *REST]])
     requests[-2].response.update(change)
     (violation,) = watchers.check(requests, LOG, EMPTY)
     assert message in violation
 
 
-def test_count_resumed_watches() -> None:
+def test_cross_node_resume_count_ignores_new_and_same_node_watches() -> None:
     nodes = [("n1", None), ("n2", None), ("n2", "5"), ("n3", "5"), ("n3", "6")]
     requests = [
         request("open", 0, 0, params={"stream": 1, "node": node, "after": after}) for node, after in nodes
@@ -162,7 +169,7 @@ SEEN = [
     ],
     ids=["lease", "bounded", "stale", "session", "own write", "failed"],
 )
-def test_valid_reads(requests: list[Request]) -> None:
+def test_read_checker_accepts_reads_that_meet_their_consistency_level(requests: list[Request]) -> None:
     assert read_levels.check(requests, change_log(), revision_times(*SEEN)) == []
 
 
@@ -177,12 +184,14 @@ def test_valid_reads(requests: list[Request]) -> None:
         ([read("write", 1.1, 10), read("stale", 1.3, 9)], "on the same connection"),
     ],
 )
-def test_invalid_reads(requests: list[Request], message: str) -> None:
+def test_read_checker_reports_reads_too_stale_for_their_consistency_level(
+    requests: list[Request], message: str
+) -> None:
     (violation,) = read_levels.check(requests, change_log(), revision_times(*SEEN))
     assert message in violation
 
 
-def test_levels() -> None:
+def test_random_read_levels_include_lease_bounded_and_session_reads() -> None:
     rng = random.Random(1)
     queries = [read_levels.draw_level(rng).query(7) for _ in range(200)]
     for wanted in (
@@ -195,7 +204,7 @@ def test_levels() -> None:
         assert wanted in queries
 
 
-def test_missing_coverage() -> None:
+def test_missing_coverage_reports_required_cases_that_never_occurred() -> None:
     counts = Counter(dict.fromkeys(workloads.REQUIRED, 1))
     assert workloads.missing_coverage(counts, is_sharded=True) == []
     assert len(workloads.missing_coverage(counts, is_sharded=False)) == len(workloads.REQUIRED_OF_ONE_GROUP)

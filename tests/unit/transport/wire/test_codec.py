@@ -1,4 +1,4 @@
-"""Envelopes to bytes and back: every kind survives, its bytes are fixed, and nothing else is read."""
+"""Tests for the envelope codec: round trips, golden bytes, limits and malformed input."""
 
 from __future__ import annotations
 
@@ -109,25 +109,25 @@ def frame_of(message: Any) -> bytes:
     return packed
 
 
-def test_every_message_has_a_golden_frame() -> None:
+def test_every_message_type_has_golden_frame() -> None:
     assert set(GOLDEN) == set(get_args(m.LinkMessage))
 
 
 @pytest.mark.parametrize("kind", GOLDEN, ids=lambda kind: kind.__name__)
-def test_golden_frame(kind: type) -> None:
-    """The bytes of one frame of each kind: they change only with the protocol version."""
+def test_message_encodes_to_and_decodes_from_golden_bytes(kind: type) -> None:
+    """These bytes may change only with the protocol version."""
     message, golden = GOLDEN[kind]
     assert encode_envelopes([envelope(message)]) == bytes.fromhex(HEAD + golden)
     assert decode_envelopes(bytes.fromhex(HEAD + golden)) == [envelope(message)]
 
 
 @given(st.lists(envelopes, max_size=5))
-def test_round_trip(sent: list[m.Envelope]) -> None:
+def test_envelopes_are_unchanged_by_encoding_and_decoding(sent: list[m.Envelope]) -> None:
     received = decode_envelopes(encode_envelopes(sent))
     assert received == sent
-    for one in received:
-        if isinstance(one.message, m.AppendEntries | m.Promise):
-            assert all(type(each.kind) is EntryKind for each in one.message.entries)
+    for decoded in received:
+        if isinstance(decoded.message, m.AppendEntries | m.Promise):
+            assert all(type(log_entry.kind) is EntryKind for log_entry in decoded.message.entries)
 
 
 @pytest.mark.parametrize(
@@ -139,7 +139,7 @@ def test_round_trip(sent: list[m.Envelope]) -> None:
         (RegisterIncarnation(NodeId("n4"), "h:1", Incarnation("d", 1, "a")), [4, "n4", "h:1", RUN]),
     ],
 )
-def test_golden_change(change: MembershipChange, sent: list[Any]) -> None:
+def test_membership_change_encodes_to_golden_frame(change: MembershipChange, sent: list[Any]) -> None:
     assert encode_envelopes([envelope(m.ChangeMembers(5, change, False))]) == frame_of([15, 5, sent, False])
 
 
@@ -149,7 +149,7 @@ def test_golden_change(change: MembershipChange, sent: list[Any]) -> None:
 @example(b"\x91" * 5000)
 @example(b"\xdd\xff\xff\xff\xff")
 @example(b"\xd6\xff\x00\x00\x00\x00")
-def test_random_bytes_raise_wire_error_only(data: bytes) -> None:
+def test_random_bytes_raise_short_single_line_wire_error(data: bytes) -> None:
     with pytest.raises(WireError) as caught:
         decode_envelopes(data)
     assert "\n" not in str(caught.value)
@@ -157,7 +157,9 @@ def test_random_bytes_raise_wire_error_only(data: bytes) -> None:
 
 
 @given(st.lists(envelopes, min_size=1, max_size=3), st.data())
-def test_mutated_frames_raise_wire_error_only(sent: list[m.Envelope], data: st.DataObject) -> None:
+def test_mutated_frame_raises_wire_error_or_decodes_to_valid_envelopes(
+    sent: list[m.Envelope], data: st.DataObject
+) -> None:
     frame = bytearray(encode_envelopes(sent))
     for _ in range(data.draw(st.integers(1, 3))):
         at = data.draw(st.integers(0, len(frame) - 1))
@@ -168,11 +170,11 @@ def test_mutated_frames_raise_wire_error_only(sent: list[m.Envelope], data: st.D
         received = decode_envelopes(bytes(frame))
     except WireError:
         return
-    assert decode_envelopes(encode_envelopes(received)) == received  # what is read is well formed
+    assert decode_envelopes(encode_envelopes(received)) == received
 
 
 @given(packable)
-def test_random_structures_raise_wire_error_only(value: Any) -> None:
+def test_random_structure_raises_wire_error_or_decodes_to_valid_envelopes(value: Any) -> None:
     for shape in (
         value,
         [1, value],
@@ -203,7 +205,7 @@ def test_random_structures_raise_wire_error_only(value: Any) -> None:
         ({}, ""),
     ],
 )
-def test_malformed_envelope(item: Any, where: str) -> None:
+def test_malformed_envelope_error_includes_field_path(item: Any, where: str) -> None:
     with pytest.raises(WireError) as caught:
         decode_envelopes(msgpack.packb([1, [item]]))
     assert str(caught.value).endswith(f"at `$[1][0]{where}`")
@@ -245,7 +247,7 @@ def test_malformed_envelope(item: Any, where: str) -> None:
         ([11, ["batch"]], "[1][0]"),
     ],
 )
-def test_malformed_message(message: list[Any], where: str) -> None:
+def test_malformed_message_error_includes_field_path(message: list[Any], where: str) -> None:
     with pytest.raises(WireError) as caught:
         decode_envelopes(frame_of(message))
     assert str(caught.value).endswith(f"at `$[1][0][3]{where}`")
@@ -265,18 +267,18 @@ def test_malformed_message(message: list[Any], where: str) -> None:
         ([15, 1, [4, "n4", "a:1", {**RUN, "id": ""}], False], "invalid id ''"),
     ],
 )
-def test_impossible_message(message: list[Any], says: str) -> None:
+def test_message_with_invalid_entries_or_ids_is_rejected(message: list[Any], says: str) -> None:
     with pytest.raises(WireError, match=says):
         decode_envelopes(frame_of(message))
 
 
-def test_a_snapshot_is_not_encoded() -> None:
+def test_encoding_install_snapshot_raises_wire_error() -> None:
     message = m.InstallSnapshot(SnapshotMeta(Index(300), Term(6), 1234), Membership.from_voters("n1"))
     with pytest.raises(WireError, match="can't be sent over a link"):
         encode_envelopes([envelope(message)])
 
 
-def test_too_many_entries_or_batches_are_not_encoded() -> None:
+def test_encoding_too_many_entries_or_batches_raises_wire_error() -> None:
     entries = tuple(entry(index, b"") for index in range(1, MAX_ARRAY_ITEMS + 2))
     with pytest.raises(WireError, match="65537 entries"):
         encode_envelopes([envelope(m.AppendEntries(Index(0), Term(0), entries, Index(0)))])
@@ -284,7 +286,7 @@ def test_too_many_entries_or_batches_are_not_encoded() -> None:
         encode_envelopes([envelope(m.Propose((b"",) * (MAX_ARRAY_ITEMS + 1)))])
 
 
-def test_the_most_entries_a_message_may_have() -> None:
+def test_message_at_entry_limit_decodes_but_three_in_one_frame_are_rejected() -> None:
     entries = tuple(entry(index, b"") for index in range(1, MAX_ARRAY_ITEMS + 1))
     sent = [envelope(m.AppendEntries(Index(0), Term(0), entries, Index(0)))]
     assert decode_envelopes(encode_envelopes(sent)) == sent
@@ -292,7 +294,7 @@ def test_the_most_entries_a_message_may_have() -> None:
         decode_envelopes(encode_envelopes(sent * 3))
 
 
-def test_a_number_that_does_not_fit_is_not_encoded() -> None:
+def test_integer_overflow_raises_wire_error_and_encoder_stays_usable() -> None:
     with pytest.raises(WireError, match="can't encode"):
         encode_envelopes([envelope(m.HeartbeatReply(2**64))])
-    assert decode_envelopes(encode_envelopes([envelope(m.HeartbeatReply(1))]))  # and the encoder still works
+    assert decode_envelopes(encode_envelopes([envelope(m.HeartbeatReply(1))]))

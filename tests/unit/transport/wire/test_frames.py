@@ -1,4 +1,4 @@
-"""Decoding frames: kinds, limits, and the memory that hostile ones take."""
+"""Tests for frame validation, size limits, and memory use with malicious frames."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def peak_bytes(frame: bytes) -> int:
 
 
 @pytest.mark.parametrize("value", [[], {}, 1, [1], [9, []], [True, []], [None, []], [[], []], [1.0, []]])
-def test_not_a_frame(value: Any) -> None:
+def test_value_with_wrong_shape_or_type_tag_is_rejected_as_invalid_frame(value: Any) -> None:
     with pytest.raises(WireError, match="invalid frame"):
         decode_frame(msgpack.packb(value))
 
@@ -47,18 +47,18 @@ def test_not_a_frame(value: Any) -> None:
     ],
     ids=["envelopes", "batches", "entries"],
 )
-def test_too_long_an_array(value: Any) -> None:
+def test_frame_with_array_over_item_limit_is_rejected(value: Any) -> None:
     with pytest.raises(WireError, match="length <= 65536"):
         decode_frame(msgpack.packb(value))
 
 
 @pytest.mark.parametrize("value", [msgpack.ExtType(5, b"x"), msgpack.Timestamp(0), {1: 2}])
-def test_what_only_msgpack_has_is_no_status(value: Any) -> None:
+def test_status_with_non_json_msgpack_value_is_rejected(value: Any) -> None:
     with pytest.raises(WireError, match="a status has a"):
         decode_frame(msgpack.packb([2, {"key": value}]))
 
 
-def test_frame_over_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_frame_fails_to_encode_and_decode(monkeypatch: pytest.MonkeyPatch) -> None:
     frame = encode_envelopes([envelope("n1", "n2", message=Propose((b"x" * 100,)))])
     monkeypatch.setattr(codec, "MAX_FRAME_BYTES", 100)
     with pytest.raises(WireError, match="exceeds the limit of 100"):
@@ -67,17 +67,17 @@ def test_frame_over_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
         encode_envelopes([envelope("n1", "n2")] * 10)
 
 
-def test_too_many_envelopes_are_not_joined() -> None:
+def test_joining_too_many_envelopes_raises_wire_error() -> None:
     with pytest.raises(WireError, match="65537 envelopes"):
         join_envelopes([ENVELOPE + b"\x91\x0d"] * (MAX_ARRAY_ITEMS + 1))
 
 
-def test_trailing_bytes_are_refused() -> None:
+def test_frame_with_trailing_bytes_is_rejected() -> None:
     with pytest.raises(WireError, match="trailing"):
         decode_frame(encode_status({}) + b"\x00")
 
 
-def test_deep_nesting_is_refused() -> None:
+def test_deeply_nested_status_or_hello_is_rejected() -> None:
     with pytest.raises(WireError):
         decode_frame(b"\x92\x02\x81\xa1a" + b"\x91" * 1_000_000)
     with pytest.raises(WireError):
@@ -96,12 +96,11 @@ CLAIMS = {
 
 
 @pytest.mark.parametrize("name", CLAIMS)
-def test_a_small_frame_cannot_ask_for_much_memory(name: str) -> None:
-    """Its headers claim lengths that it doesn't have."""
+def test_forged_length_headers_do_not_cause_large_allocations(name: str) -> None:
     assert peak_bytes(CLAIMS[name]) < 2 << 20
 
 
-# What takes a few bytes in a frame and many more in memory: (the frame's start, a part that is repeated).
+# Values that are small on the wire but large in memory: (frame prefix, repeated part).
 SMALL_THINGS = {
     "short batches": (b"\x92\x01\x94", ENVELOPE + b"\x92\x0b" + MOST + b"\xc4\x02ab" * MAX_ARRAY_ITEMS),
     "empty entries": (
@@ -115,7 +114,7 @@ SMALL_THINGS = {
 
 @pytest.mark.deep
 @pytest.mark.parametrize("name", SMALL_THINGS)
-def test_a_large_frame_takes_memory_in_proportion(name: str) -> None:
+def test_decoding_memory_stays_below_24_times_frame_size(name: str) -> None:
     """Decoded without a type, empty arrays would take 64 times the frame."""
     start, part = SMALL_THINGS[name]
     frame = start + part * 4

@@ -1,4 +1,4 @@
-"""Hello and status frames."""
+"""Tests for encoding and validating hello and status frames."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _GOLDEN = (
 )
 
 
-def test_golden_hello() -> None:
+def test_hello_encodes_to_and_decodes_from_golden_bytes() -> None:
     hello = replace(
         HELLO,
         max_version=2,
@@ -53,12 +53,12 @@ def test_golden_hello() -> None:
     assert decode_hello(golden) == hello
 
 
-def test_golden_hello_of_a_node_that_speaks_version_1_only() -> None:
+def test_version_1_hello_decodes_without_optional_fields() -> None:
     assert decode_hello(b"\x92\x00\x86" + _GOLDEN) == HELLO
     assert HELLO.version_range == (1, 1)
 
 
-def test_golden_status() -> None:
+def test_status_encodes_to_golden_bytes() -> None:
     assert encode_status({"role": "leader", "term": 7}) == b"\x92\x02\x82\xa4role\xa6leader\xa4term\x07"
 
 
@@ -77,17 +77,17 @@ def test_golden_status() -> None:
         st.just("") | names,
     )
 )
-def test_hello_round_trip(hello: Hello) -> None:
+def test_hello_is_unchanged_by_encoding_and_decoding(hello: Hello) -> None:
     assert decode_hello(encode_hello(hello)) == hello
 
 
-def test_unknown_keys_of_a_hello_are_passed_over() -> None:
-    """How a later version adds to it."""
+def test_unknown_hello_keys_are_ignored() -> None:
+    """This lets later versions add fields."""
     assert decode_hello(msgpack.packb([0, {**FIELDS, "new": [1]}])) == HELLO
 
 
 @pytest.mark.parametrize("key", FIELDS)
-def test_every_key_of_a_hello_is_needed(key: str) -> None:
+def test_hello_missing_required_key_is_rejected(key: str) -> None:
     fields = {name: value for name, value in FIELDS.items() if name != key}
     with pytest.raises(WireError, match=key):
         decode_hello(msgpack.packb([0, fields]))
@@ -119,13 +119,13 @@ def test_every_key_of_a_hello_is_needed(key: str) -> None:
         ("runs", [[1, "a"]] * 1025),
     ],
 )
-def test_malformed_hello(key: str, value: Any) -> None:
+def test_hello_with_invalid_field_value_is_rejected(key: str, value: Any) -> None:
     with pytest.raises(WireError):
         decode_hello(msgpack.packb([0, {**FIELDS, key: value}]))
 
 
 @given(packable)
-def test_random_hello_and_status_raise_wire_error_only(value: Any) -> None:
+def test_decoding_random_hello_or_status_raises_only_wire_error(value: Any) -> None:
     for kind, decode in ((0, decode_hello), (2, decode_frame)):
         for items in ([value], [value, value], [{"version": value}], [{**FIELDS, "runs": value}]):
             with contextlib.suppress(WireError):
@@ -133,24 +133,24 @@ def test_random_hello_and_status_raise_wire_error_only(value: Any) -> None:
 
 
 @given(st.dictionaries(st.text(max_size=10), json_values, max_size=5))
-def test_status_round_trip(status: dict[str, Any]) -> None:
+def test_status_is_unchanged_by_encoding_and_decoding(status: dict[str, Any]) -> None:
     assert decode_frame(encode_status(status)) == status
 
 
 @pytest.mark.parametrize(
     "value", [b"bytes", object(), {1: 2}, {1}, 2**64], ids=lambda value: type(value).__name__
 )
-def test_status_holds_json_only(value: Any) -> None:
+def test_encoding_status_with_unsupported_value_raises_wire_error(value: Any) -> None:
     with pytest.raises(WireError):
         encode_status({"key": value})
 
 
-def test_received_status_holds_json_only() -> None:
+def test_decoding_status_with_non_json_value_raises_wire_error() -> None:
     with pytest.raises(WireError, match="not a JSON value"):
         decode_frame(msgpack.packb([2, {"key": [b"bytes"]}]))
 
 
-def test_status_is_bounded() -> None:
+def test_oversized_or_deeply_nested_status_is_rejected() -> None:
     with pytest.raises(WireError, match="exceeds the limit"):
         encode_status({"key": ["x" * 1000] * 100})
     with pytest.raises(WireError, match="exceeds the limit"):
@@ -162,8 +162,8 @@ def test_status_is_bounded() -> None:
         encode_status({"key": deep})
 
 
-def test_a_hello_is_bounded_before_it_is_read() -> None:
-    """Whoever can reach the port may send one."""
+def test_oversized_hello_is_rejected_before_parsing() -> None:
+    """Anyone who can reach the port can send a hello."""
     fields = FIELDS | {f"key{n}": "x" * 4000 for n in range(17)}
     with pytest.raises(WireError, match="exceeds the limit of 65536"):
         decode_hello(msgpack.packb([0, fields]))
@@ -171,7 +171,7 @@ def test_a_hello_is_bounded_before_it_is_read() -> None:
         decode_hello(bytes(100_000))
 
 
-def test_frames_of_another_kind_are_refused() -> None:
+def test_hello_and_frame_decoders_reject_wrong_frame_type() -> None:
     with pytest.raises(WireError, match="invalid hello: Invalid value 2"):
         decode_hello(encode_status({}))
     with pytest.raises(WireError, match="invalid frame: Invalid value 0"):

@@ -1,4 +1,4 @@
-"""The stream of a snapshot: whole and in order, or refused."""
+"""Tests for the snapshot stream's encoding and corruption detection."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CHUNKS = [b"first", b"", b"x" * 300, b"last"]
 
 
 def stream(chunks: list[bytes] = CHUNKS) -> list[bytes]:
-    """Its records."""
+    """Return the encoded records of a snapshot stream."""
     encoder = SnapshotStreamEncoder()
     return [
         encoder.encode_preamble(HELLO, OFFER),
@@ -29,23 +29,23 @@ def stream(chunks: list[bytes] = CHUNKS) -> list[bytes]:
 
 
 def decoded(data: bytes, size: int = 1 << 30) -> list[object]:
-    """What a decoder makes of a whole stream that comes ``size`` bytes at a time."""
+    """Decode a complete stream, ``size`` bytes at a time."""
     decoder = SnapshotStreamDecoder()
-    found = [item for at in range(0, len(data), size) for item in decoder.feed(data[at : at + size])]
+    items = [item for at in range(0, len(data), size) for item in decoder.feed(data[at : at + size])]
     if not decoder.is_done:
         raise WireError("not whole")
-    return list(found)
+    return list(items)
 
 
 @pytest.mark.parametrize("size", [1, 7, 100, 1 << 30])
-def test_what_was_put_in_comes_out_however_it_is_cut(size: int) -> None:
+def test_stream_decodes_to_original_records_regardless_of_fragmentation(size: int) -> None:
     assert decoded(b"".join(stream()), size) == [HELLO, OFFER, *CHUNKS]
 
 
-def test_the_bytes_stay() -> None:
-    """Another version must be able to read them: whoever changes them raises the protocol's version.
+def test_stream_records_encode_to_golden_bytes() -> None:
+    """Changing these bytes requires a new protocol version.
 
-    NB: the checksums begin with the hello, and change where it says more.
+    The running checksum includes the hello, so it changes when the hello gains a field.
     """
     encoder = SnapshotStreamEncoder()
     offer = encoder.encode_preamble(HELLO, OFFER)[-52:]
@@ -57,30 +57,30 @@ def test_the_bytes_stay() -> None:
     assert encoder.encode_end().hex() == "08000000040000003bd1668a0100000000000000"
 
 
-def test_several_chunks_at_once_are_the_same_as_one_by_one() -> None:
+def test_chunks_encode_identically_in_batch_and_individually() -> None:
     encoder = SnapshotStreamEncoder()
     together = encoder.encode_preamble(HELLO, OFFER) + encoder.encode_chunks(CHUNKS) + encoder.encode_end()
     assert together == b"".join(stream())
 
 
-def test_every_cut_is_refused() -> None:
+def test_stream_truncated_at_any_offset_never_decodes_as_complete() -> None:
     data = b"".join(stream())
     for cut in range(len(data)):
         with pytest.raises(WireError):
             decoded(data[:cut])
 
 
-def test_every_flipped_bit_is_refused() -> None:
+def test_bit_flip_in_any_byte_is_detected() -> None:
     data = b"".join(stream())
     for at in range(len(data)):
-        damaged = bytearray(data)
-        damaged[at] ^= 1 << random.Random(at).randrange(8)
+        corrupt = bytearray(data)
+        corrupt[at] ^= 1 << random.Random(at).randrange(8)
         with pytest.raises(WireError):
-            decoded(bytes(damaged))
+            decoded(bytes(corrupt))
 
 
 def rearranged() -> Iterator[list[bytes]]:
-    """Streams of sound records in a wrong order."""
+    """Yield streams with missing, extra or reordered records."""
     records = stream()
     yield records[1:]
     yield [records[0], *records[2:]]
@@ -93,7 +93,7 @@ def rearranged() -> Iterator[list[bytes]]:
 
 
 @pytest.mark.parametrize("records", list(rearranged()))
-def test_records_that_are_missing_repeated_or_elsewhere_are_refused(records: list[bytes]) -> None:
+def test_missing_repeated_or_reordered_records_are_rejected(records: list[bytes]) -> None:
     with pytest.raises(WireError):
         decoded(b"".join(records))
 
@@ -107,18 +107,18 @@ def test_records_that_are_missing_repeated_or_elsewhere_are_refused(records: lis
         SnapshotOffer(Term(7), SnapshotMeta(Index(1), Term(1), 0), "text"),  # type: ignore[arg-type]
     ],
 )
-def test_impossible_offers(offer: SnapshotOffer) -> None:
+def test_offer_with_invalid_index_term_or_payload_is_rejected(offer: SnapshotOffer) -> None:
     with pytest.raises(WireError):
         SnapshotStreamDecoder().feed(SnapshotStreamEncoder().encode_preamble(HELLO, offer))
 
 
-def test_a_stranger_can_announce_no_more_than_a_hello() -> None:
-    """Nothing is kept of what it says before it has said who it is."""
+def test_oversized_hello_record_is_rejected_from_its_header() -> None:
+    """An unidentified sender must not be able to make the node buffer much data."""
     with pytest.raises(WireError, match="65537 bytes"):
         SnapshotStreamDecoder().feed(((64 << 10) + 1).to_bytes(4, "little") + b"\1" + bytes(7))
 
 
-def test_an_end_that_counts_otherwise_is_refused() -> None:
+def test_end_record_with_wrong_chunk_count_is_rejected() -> None:
     encoder = SnapshotStreamEncoder()
     data = encoder.encode_preamble(HELLO, OFFER) + encoder.encode_chunks(CHUNKS)
     encoder._chunk_count -= 1
@@ -126,7 +126,7 @@ def test_an_end_that_counts_otherwise_is_refused() -> None:
         SnapshotStreamDecoder().feed(data + encoder.encode_end())
 
 
-def test_a_chunk_over_the_limit_is_not_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_encoding_oversized_chunk_raises_wire_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(snapshot_stream._MAX_PAYLOAD_BYTES, snapshot_stream._RecordType.CHUNK, 10)
     with pytest.raises(WireError, match="11 bytes"):
         SnapshotStreamEncoder().encode_chunks([bytes(11)])
