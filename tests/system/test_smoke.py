@@ -1,4 +1,4 @@
-"""A short use of real nodes: the only system tests that ``scripts/test`` runs by default.
+"""Smoke tests with real nodes: the only system tests that ``scripts/test`` runs by default.
 
 ``scripts/e2e versions`` also runs them with other versions of Python and of the libraries.
 """
@@ -46,13 +46,13 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 def run(*arguments: str | Path) -> str:
-    """The output of a Python module, which must succeed and print nothing on stderr."""
-    done = subprocess.run([sys.executable, "-m", *arguments], capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stderr) == (0, ""), done.stdout
-    return done.stdout
+    """Run a Python module and return its stdout. It must succeed and print nothing on stderr."""
+    result = subprocess.run([sys.executable, "-m", *arguments], capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stderr) == (0, ""), result.stdout
+    return result.stdout
 
 
-def test_writes_survive_the_leader() -> None:
+def test_cluster_keeps_data_and_accepts_writes_after_leader_is_killed() -> None:
     with LocalCluster(3) as cluster, cluster.client(timeout=DEADLINE_S) as client:
         client.put("before", "written")
         cluster.leader().kill()
@@ -60,7 +60,7 @@ def test_writes_survive_the_leader() -> None:
         assert [client.get(key).text for key in ("before", "after")] == ["written", "written too"]
 
 
-async def test_both_clients(cluster: LocalCluster) -> None:
+async def test_blocking_and_async_clients_read_written_value(cluster: LocalCluster) -> None:
     with cluster.client() as client:
         client.put("hello", "world")
         assert client.get("hello").text == "world"
@@ -68,14 +68,14 @@ async def test_both_clients(cluster: LocalCluster) -> None:
         assert (await client.get("hello")).text == "world"
 
 
-def test_the_command_line(cluster: LocalCluster) -> None:
+def test_cli_puts_and_gets_value_and_status_shows_leader(cluster: LocalCluster) -> None:
     endpoints = ("--endpoints", cluster.endpoints)
     run("raftkv", "put", "color", "blue", *endpoints)
     assert run("raftkv", "get", "color", *endpoints).strip() == "blue"
     assert "leader" in run("raftkv", "status", *endpoints)
 
 
-def test_metrics_the_openapi_document_and_etcds_gateway(cluster: LocalCluster) -> None:
+def test_node_serves_metrics_openapi_document_and_etcd_gateway(cluster: LocalCluster) -> None:
     url = cluster.nodes[0].url
     with urlopen(f"{url}/metrics") as response:
         assert b"raftkv_" in response.read()
@@ -85,7 +85,7 @@ def test_metrics_the_openapi_document_and_etcds_gateway(cluster: LocalCluster) -
         assert json.load(response)["header"]["revision"]
 
 
-def test_a_passing_simulated_test_prints_no_tracebacks(tmp_path: Path) -> None:
+def test_passing_simulated_test_prints_no_tracebacks(tmp_path: Path) -> None:
     file = tmp_path / "test_simulated.py"
     file.write_text(SIMULATED_TEST)
     # Without --rootdir, pytest would keep its cache in a parent directory that other users share.

@@ -1,4 +1,4 @@
-"""The rules of the test suite itself, tried with a second pytest on tests that break them."""
+"""Tests for the test suite's own rules, using a nested pytest run on tests that break them."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_hangs():
 
 
 def run_pytest(directory: Path, tier: str, source: str, *options: str, prelude: str = "") -> str:
-    """The output of pytest for ``source`` as a test of ``tier``. The shell runs ``prelude`` first."""
+    """Run ``source`` as a test of ``tier``, and return the output. The shell runs ``prelude`` first."""
     (directory / "suite" / tier).mkdir(parents=True)
     for name in ("conftest.py", f"{tier}/conftest.py", "__init__.py", f"{tier}/__init__.py"):
         if (ROOT / "tests" / name).exists():
@@ -71,18 +71,18 @@ def run_pytest(directory: Path, tier: str, source: str, *options: str, prelude: 
     return subprocess.run([*shell, *command], cwd=ROOT, capture_output=True, text=True, check=False).stdout
 
 
-def test_unit_tests_may_use_nothing_real(tmp_path: Path) -> None:
+def test_unit_test_fails_when_using_socket_process_or_thread(tmp_path: Path) -> None:
     output = run_pytest(tmp_path, "unit", REAL_THINGS)
     assert "3 failed, 1 passed, 1 error" in output
-    for what in ("listen on a socket", "open a network connection", "start a process", "start a thread"):
-        assert f"A unit test must not {what}" in output
+    for action in ("listen on a socket", "open a network connection", "start a process", "start a thread"):
+        assert f"A unit test must not {action}" in output
 
 
-def test_children_inherit_no_ignored_signals(tmp_path: Path) -> None:
+def test_child_processes_do_not_inherit_ignored_signals(tmp_path: Path) -> None:
     assert "3 passed" in run_pytest(tmp_path, "system", SIGNALS, prelude="trap '' HUP INT TERM")
 
 
-def test_a_test_that_hangs_fails(tmp_path: Path, pytestconfig: pytest.Config) -> None:
+def test_hanging_test_fails_with_timeout(tmp_path: Path, pytestconfig: pytest.Config) -> None:
     assert float(pytestconfig.getini("timeout")) > 0
     output = run_pytest(tmp_path, "system", HANGS, "--timeout", "1")
     assert "Timeout" in output
@@ -98,5 +98,7 @@ def test_a_test_that_hangs_fails(tmp_path: Path, pytestconfig: pytest.Config) ->
         ("def test_it(): pytest.skip('Not applicable: it is for Python 4')", "1 skipped"),
     ],
 )
-def test_the_full_run_fails_if_a_test_cannot_run(tmp_path: Path, source: str, summary: str) -> None:
+def test_no_skips_option_fails_skipped_tests_unless_not_applicable(
+    tmp_path: Path, source: str, summary: str
+) -> None:
     assert summary in run_pytest(tmp_path, "system", f"import pytest\n{source}", "--no-skips")

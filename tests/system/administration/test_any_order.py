@@ -1,4 +1,4 @@
-"""No order of an operator's commands loses a write, grants a lock twice, or lets a stranger in."""
+"""Tests that no sequence of admin commands loses a write, grants a lock twice, or bypasses permissions."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ from tests.support.scale import examples
     ("stories", "steps", "part"),
     [(2, 6, None), *(pytest.param(6, 20, part, marks=pytest.mark.deep) for part in range(2))],
 )
-def test_commands_in_any_order(tmp_path: Path, stories: int, steps: int, part: int | None) -> None:
+def test_random_admin_command_sequences_preserve_invariants(
+    tmp_path: Path, stories: int, steps: int, part: int | None
+) -> None:
     def new_operator() -> Operator:
         return Operator(tmp_path)
 
@@ -38,7 +40,7 @@ def test_commands_in_any_order(tmp_path: Path, stories: int, steps: int, part: i
 
 @contextmanager
 def operator_of_a_store(directory: Path, program: Sequence[str] = PROGRAM) -> Iterator[Operator]:
-    """The store has the groups g1 and g2, and a backup."""
+    """Yield an operator for a store with the groups g1 and g2, and a backup."""
     operator = Operator(directory, program)
     try:
         operator.create_store()
@@ -47,10 +49,10 @@ def operator_of_a_store(directory: Path, program: Sequence[str] = PROGRAM) -> It
         operator.teardown()
 
 
-# -- stories that must not depend on chance ------------------------------------------------------------------
+# -- fixed scenarios --
 
 
-def test_each_kind_of_restore(tmp_path: Path) -> None:
+def test_group_and_store_restores_preserve_invariants(tmp_path: Path) -> None:
     with operator_of_a_store(tmp_path) as operator:
         operator.back_up(moving=TAGS[1:4], to=1)
         operator.revoke()
@@ -59,7 +61,7 @@ def test_each_kind_of_restore(tmp_path: Path) -> None:
         operator.restore_store(in_place=False, stops_old=False)
 
 
-def test_a_drill_does_not_follow_a_group_that_was_removed_since_the_backup(tmp_path: Path) -> None:
+def test_restore_drill_preserves_invariants_if_group_was_removed_after_backup(tmp_path: Path) -> None:
     with operator_of_a_store(tmp_path) as operator:
         operator.remove_group()
         operator.drill()
@@ -77,7 +79,7 @@ def test_a_drill_does_not_follow_a_group_that_was_removed_since_the_backup(tmp_p
         ("permissions-ignored", "got 200, not 403"),
     ],
 )
-def test_a_planted_bug_is_found(tmp_path: Path, bug: str, message: str) -> None:
+def test_invariant_checks_detect_injected_bug(tmp_path: Path, bug: str, message: str) -> None:
     program = (sys.executable, "-m", "tools.nemesis.planted", bug)
     with (
         pytest.raises(AssertionError, match=message) as failure,
@@ -88,7 +90,7 @@ def test_a_planted_bug_is_found(tmp_path: Path, bug: str, message: str) -> None:
 
 
 @pytest.mark.deep
-def test_fencing_tokens_that_are_used_again_are_found(tmp_path: Path) -> None:
+def test_invariant_checks_detect_fencing_token_reuse_after_restore(tmp_path: Path) -> None:
     with operator_of_a_store(tmp_path) as operator:
         operator.revoke()  # any step, for more fencing tokens
         operator.restore_options = ("--bump-revision", "0")

@@ -1,4 +1,4 @@
-"""The clients of other libraries use the WebSocket of a real node, with TLS and client certificates."""
+"""Tests for a real node's WebSocket API with third-party clients, TLS and client certificates."""
 
 from __future__ import annotations
 
@@ -38,17 +38,17 @@ async def node(tmp_path: Path) -> AsyncIterator[Node]:
 
 def context(*, has_certificate: bool = True) -> ssl.SSLContext:
     ca, cert, key = user_files()
-    made = ssl.create_default_context(cafile=ca)
+    tls = ssl.create_default_context(cafile=ca)
     if has_certificate:
-        made.load_cert_chain(cert, key)
-    return made
+        tls.load_cert_chain(cert, key)
+    return tls
 
 
 def socket_url(node: Node) -> str:
     return node.url.replace("https", "wss") + SOCKET_PATH
 
 
-async def test_the_client_of_aiohttp_has_the_rights_of_its_certificate(node: Node) -> None:
+async def test_aiohttp_websocket_calls_use_permissions_of_client_certificate(node: Node) -> None:
     async with (
         aiohttp.ClientSession() as session,
         session.ws_connect(socket_url(node), ssl=context()) as socket,
@@ -60,7 +60,7 @@ async def test_the_client_of_aiohttp_has_the_rights_of_its_certificate(node: Nod
     assert socket.close_code == 1000
 
 
-async def test_the_client_of_websockets_gets_pongs_answers_and_errors(node: Node) -> None:
+async def test_websockets_library_gets_pong_and_response_and_text_frame_is_rejected(node: Node) -> None:
     async with connect(socket_url(node), ssl=context(), proxy=None, open_timeout=DEADLINE_S) as socket:
         await socket.recv()
         await (await socket.ping())
@@ -71,7 +71,7 @@ async def test_the_client_of_websockets_gets_pongs_answers_and_errors(node: Node
             await socket.recv()
 
 
-async def test_a_socket_needs_a_certificate_even_with_a_token(node: Node) -> None:
+async def test_websocket_without_client_certificate_gets_401_despite_token(node: Node) -> None:
     token = {"Authorization": f"Bearer {'0' * 64}"}
     tls = context(has_certificate=False)
     with pytest.raises(InvalidStatus, match="401"):
@@ -80,6 +80,6 @@ async def test_a_socket_needs_a_certificate_even_with_a_token(node: Node) -> Non
         )
 
 
-async def test_the_metrics_port_has_no_socket(node: Node) -> None:
+async def test_websocket_upgrade_on_metrics_port_gets_404(node: Node) -> None:
     with pytest.raises(InvalidStatus, match="404"):
         await connect(f"ws://{node._config.metrics_listen}{SOCKET_PATH}", proxy=None, open_timeout=DEADLINE_S)

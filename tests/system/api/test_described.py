@@ -1,4 +1,4 @@
-"""Call a real node as its OpenAPI document describes, and compare each response with the document."""
+"""Tests that a real node's responses conform to its OpenAPI document."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ from tests.support.loop_thread import LoopThread
 from tests.support.scale import examples, spread
 from tests.support.waiting import block_until
 
-# What a healthy node may answer with a status of 500 or more: (method and path, code).
+# The 5xx responses that a healthy node may return: (method and path, code).
 EXPECTED = {
-    ("POST /v1/groups", "no_quorum"),  # no node answers at invented addresses
-    ("POST /v1/cluster/leader", "no_successor"),  # it is alone
+    ("POST /v1/groups", "no_quorum"),  # generated addresses are unreachable
+    ("POST /v1/cluster/leader", "no_successor"),  # single-node cluster
 }
 
 
 @pytest.fixture(scope="module")
 def caller(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Caller]:
-    """Of a node that is its whole cluster."""
+    """A caller for a single-node cluster."""
     directory: Path = tmp_path_factory.mktemp("described")
     port, peer_port = reserve_ports(2)
     peer = f"127.0.0.1:{peer_port}"
     token = directory / "root.token"
-    token.write_text(ROOT_TOKEN)  # whatever these calls do to users and roles, they stay possible
+    token.write_text(ROOT_TOKEN)  # stays valid even if the calls change users and roles
     config = node_config(
         "n1",
         directory / "data",
@@ -54,8 +54,7 @@ def caller(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Caller]:
 
 
 @pytest.mark.parametrize("label", spread(OPERATIONS, 9))
-def test_answers_are_documented(caller: Caller, label: str) -> None:
-    """Those to sound requests, and to others."""
+def test_responses_to_valid_and_invalid_requests_match_openapi_document(caller: Caller, label: str) -> None:
     is_head = label.startswith("HEAD")
     answered(caller, label, GenerationMode.POSITIVE, 1 if is_head else 6)
     if not is_head and has_parts(label):
@@ -65,18 +64,18 @@ def test_answers_are_documented(caller: Caller, label: str) -> None:
 def answered(caller: Caller, label: str, mode: GenerationMode, times: int) -> None:
     @examples(times, phases=[Phase.generate])
     @given(call=calls(label, mode))
-    def answer(call: tuple[Case, str]) -> None:
+    def check_call(call: tuple[Case, str]) -> None:
         response = caller.call(*call)
         if response.status_code >= 500:
             code = "" if label.startswith("HEAD") else response.json()["code"]
             is_unreached = code in ("", "revision_not_reached") and "min_revision" in call[0].query
             assert is_unreached or (label, code) in EXPECTED
 
-    answer()
+    check_call()
 
 
-def test_streams_are_documented(caller: Caller) -> None:
-    """Their first events, of each kind: of nothing else, and all there is."""
+def test_watch_election_and_service_streams_match_openapi_document(caller: Caller) -> None:
+    """Only the first events of each stream are checked."""
     first = caller.do("PUT /v1/kv/{key}", {"key": "watched"}, body=b"1").json()["revision"]
     caller.do("PUT /v1/kv/{key}", {"key": "watched"}, body=b"\xff")
     caller.do("DELETE /v1/kv/{key}", {"key": "watched"})
@@ -93,17 +92,17 @@ def test_streams_are_documented(caller: Caller) -> None:
     caller.do("GET /v1/services/{name}", {"name": "watched"}, query={"watch": "true"})
 
 
-def test_an_envelope_has_what_is_documented(caller: Caller) -> None:
-    """The answer may be a value of any type, too: the document can't tell which it is."""
+def test_key_envelope_has_documented_fields_in_json_and_msgpack(caller: Caller) -> None:
+    """The response may also be a raw value of any type, so schema validation can't check this."""
     caller.do("PUT /v1/kv/{key}", {"key": "enveloped"}, body=b"v")
     schema = DOCUMENT["components"]["schemas"]["KeyValueItem"]
     for accept in ("application/json", "application/msgpack"):
-        answer = caller.do("GET /v1/kv/{key}", {"key": "enveloped"}, accept=accept)
-        found = unpack(None, answer) if "msgpack" in accept else answer.json()
-        assert found.keys() == {*schema["required"], "key", "value"}
+        response = caller.do("GET /v1/kv/{key}", {"key": "enveloped"}, accept=accept)
+        envelope = unpack(None, response) if "msgpack" in accept else response.json()
+        assert envelope.keys() == {*schema["required"], "key", "value"}
 
 
-def test_a_head_is_documented_as_its_get() -> None:
+def test_head_operations_are_documented_like_their_get_operations() -> None:
     for methods in DOCUMENT["paths"].values():
         if "head" in methods:
             assert methods["head"] == methods["get"] | {"operationId": f"{methods['get']['operationId']}Head"}

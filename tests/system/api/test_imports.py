@@ -1,9 +1,9 @@
-"""What the REST API imports, seen in a new process."""
+"""Tests for the modules that the REST API imports in a new process."""
 
 import subprocess
 import sys
 
 
-def test_a_node_that_starts_does_not_import_the_openapi_document() -> None:
+def test_importing_api_package_does_not_import_openapi_modules() -> None:
     code = "import sys, raftkv.api; assert not [name for name in sys.modules if 'openapi' in name]"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -1,4 +1,4 @@
-"""What only a kernel shows of the connections of clients: its buffers, and resets."""
+"""Tests for client connections that depend on kernel buffers and TCP resets."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def block_the_loop() -> None:
         pass
 
 
-def test_a_request_in_the_kernel_is_answered_when_the_node_stops(node: RestNode, idle: Connection) -> None:
+def test_request_in_kernel_buffer_is_served_during_shutdown(node: RestNode, idle: Connection) -> None:
     async def stop() -> None:
         stopping = asyncio.create_task(node._server.close(DEADLINE_S))
         asyncio.get_running_loop().call_soon(lambda: (idle.send(PUT), block_the_loop()))
@@ -57,19 +57,21 @@ def test_a_request_in_the_kernel_is_answered_when_the_node_stops(node: RestNode,
     assert (reply.status, reply.headers["connection"]) == (201, "close")
 
 
-def test_a_request_in_the_kernel_keeps_its_connection_open(node: RestNode, idle: Connection) -> None:
-    async def make_room() -> None:
+def test_request_in_kernel_buffer_saves_connection_from_idle_eviction(
+    node: RestNode, idle: Connection
+) -> None:
+    async def send_and_evict() -> None:
         idle.send(PUT)
         node._server.connections.evict_idle_connections()
         assert not node.connections
         block_the_loop()
 
-    node.run(make_room())
+    node.run(send_and_evict())
     assert idle.reply().status == 201
     assert len(node.connections) == 1
 
 
-def test_a_reset_ends_a_request_that_waits(node: RestNode) -> None:
+def test_connection_reset_cancels_pending_watch(node: RestNode) -> None:
     with socket.create_connection(("127.0.0.1", node.port)) as client:
         client.sendall(request_bytes("GET", "/v1/watch?key=a"))
         node.wait(lambda: len(node.service.hub) == 1)
@@ -78,7 +80,7 @@ def test_a_reset_ends_a_request_that_waits(node: RestNode) -> None:
     node.wait_for_no_connections()
 
 
-def test_a_client_that_does_not_read_is_reset(node: RestNode) -> None:
+def test_client_that_stops_reading_is_reset_and_its_memory_is_released(node: RestNode) -> None:
     """After a normal close, the kernel would keep the unsent data."""
     with closing(RestNode(node.loop, replace(LIMITS, max_stall_ms=50.0))) as strict, socket.socket() as stuck:
         strict.store.put(b"a", bytes(16 << 20), None)

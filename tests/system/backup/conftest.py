@@ -1,4 +1,4 @@
-"""Nodes in this process, for the blocking client that backups use."""
+"""Fixtures with in-process nodes, for the blocking client that backups use."""
 
 from __future__ import annotations
 
@@ -46,5 +46,5 @@ def no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(autouse=True)
 def _one_node_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Clients would also ask the next node if one were silent for seconds, as on a busy machine."""
+    """Prevent hedged requests, which a slow response on a busy machine would trigger."""
     monkeypatch.setattr("raftkv.client.http.attempts._INITIAL_HEDGE_DELAY_S", DEADLINE_S)

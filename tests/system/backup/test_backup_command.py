@@ -1,4 +1,4 @@
-"""``raftkv backup`` with a single cluster, and with endpoints that fail."""
+"""Tests for ``raftkv backup`` with a single cluster, and with failing endpoints."""
 
 from __future__ import annotations
 
@@ -66,37 +66,37 @@ def problem(status: int, code: str) -> bytes:
     return response(json.dumps(document).encode(), status)
 
 
-def test_a_backup_is_a_file(node: RestNode, tmp_path: Path) -> None:
+def test_backup_writes_snapshot_to_private_file_and_prints_summary(node: RestNode, tmp_path: Path) -> None:
     path = tmp_path / "today.snap"
     result = backup(path, endpoints=node.url)
     size = path.stat().st_size
-    said = f"{path}: 3,000 keys at revision 3000, {size / 1024:.1f} KiB, from {node.url}\n"
-    assert (result.exit_code, result.output) == (0, said)
+    summary = f"{path}: 3,000 keys at revision 3000, {size / 1024:.1f} KiB, from {node.url}\n"
+    assert (result.exit_code, result.output) == (0, summary)
     assert path.read_bytes() == content(node.service.machine)
     assert path.stat().st_mode & 0o777 == 0o600, "all values are in it"
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_a_backup_for_machines(node: RestNode, tmp_path: Path) -> None:
+def test_backup_json_output_matches_snapshot_verify(node: RestNode, tmp_path: Path) -> None:
     path = tmp_path / "today.snap"
-    done = json.loads(backup(path, "--output", "json", endpoints=node.url).output)
+    saved = json.loads(backup(path, "--output", "json", endpoints=node.url).output)
     verified = json.loads(run("snapshot", "verify", path, "--output", "json").output)
-    for document in (done, verified):
+    for document in (saved, verified):
         assert (document["keys"], document["revision"]) == (KEYS, KEYS)
         assert (document["index"], document["term"]) == (BACKED_UP.index, BACKED_UP.term)
         assert (document["cluster_id"], document["node"]) == (OWNER.cluster_id, OWNER.node_id)
         assert document["bytes"] == path.stat().st_size
-    assert done["sha256"] == verified["sha256"]
+    assert saved["sha256"] == verified["sha256"]
 
 
-def test_standard_output_gets_the_bytes_and_nothing_else(node: RestNode) -> None:
+def test_backup_to_stdout_prints_summary_on_stderr(node: RestNode) -> None:
     result = run("backup", "-", "--endpoints", node.url)
     assert result.exit_code == 0
     assert result.stdout_bytes == content(node.service.machine)
     assert result.stderr.startswith("standard output: 3,000 keys")
 
 
-def test_an_existing_file_is_only_replaced_with_force(node: RestNode, tmp_path: Path) -> None:
+def test_existing_file_is_overwritten_only_with_force(node: RestNode, tmp_path: Path) -> None:
     path = tmp_path / "today.snap"
     path.write_bytes(b"yesterday's")
     result = backup(path, endpoints=node.url)
@@ -106,7 +106,7 @@ def test_an_existing_file_is_only_replaced_with_force(node: RestNode, tmp_path: 
     assert path.read_bytes() == content(node.service.machine)
 
 
-def test_another_endpoint_is_asked_before_the_first_byte(
+def test_backup_tries_next_endpoint_on_failure_before_first_byte(
     node: RestNode, serve: Serve, tmp_path: Path
 ) -> None:
     failures = (
@@ -116,13 +116,15 @@ def test_another_endpoint_is_asked_before_the_first_byte(
         response(b"", missing_bytes=10),
     )
     failing = list(map(serve, failures))
-    result = backup(tmp_path / "b", endpoints=",".join([DEAD_URL, *(each.url for each in failing), node.url]))
+    result = backup(
+        tmp_path / "b", endpoints=",".join([DEAD_URL, *(endpoint.url for endpoint in failing), node.url])
+    )
     assert result.exit_code == 0, result.output
-    assert [each.requests for each in failing] == [1, 1, 1, 1]
+    assert [endpoint.requests for endpoint in failing] == [1, 1, 1, 1]
 
 
 @pytest.mark.usefixtures("no_retries")
-def test_the_exit_code_says_why_no_node_gave_a_backup(serve: Serve, tmp_path: Path) -> None:
+def test_backup_exits_4_without_quorum_or_reachable_node(serve: Serve, tmp_path: Path) -> None:
     assert backup(tmp_path / "b", endpoints=serve(problem(503, "no_quorum")).url).exit_code == 4
     assert backup(tmp_path / "b", endpoints=DEAD_URL).exit_code == 4
     assert list(tmp_path.iterdir()) == []
@@ -130,10 +132,9 @@ def test_the_exit_code_says_why_no_node_gave_a_backup(serve: Serve, tmp_path: Pa
 
 @pytest.mark.parametrize("missing_bytes", [10, 0], ids=["the response is cut", "the snapshot is cut"])
 @pytest.mark.parametrize("size_bytes", [512, 513, 100_000, -1])
-def test_a_download_that_ends_early_leaves_nothing(
+def test_truncated_download_fails_without_failover_and_leaves_no_file(
     size_bytes: int, missing_bytes: int, serve: Serve, tmp_path: Path
 ) -> None:
-    """No other node is asked once a download has begun."""
     path = tmp_path / "b"
     whole = content(sample())
     one = serve(response(whole[:size_bytes], missing_bytes=missing_bytes))
@@ -145,13 +146,13 @@ def test_a_download_that_ends_early_leaves_nothing(
     assert (two.requests, list(tmp_path.iterdir())) == (0, [])
 
 
-def test_a_web_page_is_no_backup(serve: Serve, tmp_path: Path) -> None:
+def test_html_response_is_rejected_as_incomplete_backup(serve: Serve, tmp_path: Path) -> None:
     result = backup(tmp_path / "b", endpoints=serve(response(b"<html>" * 1000)).url)
     assert result.exit_code == 1
     assert "sent an incomplete backup" in result.output
 
 
-def test_a_place_that_cannot_be_written(node: RestNode, tmp_path: Path) -> None:
+def test_unwritable_destination_exits_1_with_reason(node: RestNode, tmp_path: Path) -> None:
     result = backup(tmp_path / "missing" / "b", endpoints=node.url)
     assert (result.exit_code, result.output) == (1, f"Error: {tmp_path}/missing isn't a directory\n")
     (tmp_path / "b.tmp").mkdir()
@@ -160,8 +161,10 @@ def test_a_place_that_cannot_be_written(node: RestNode, tmp_path: Path) -> None:
     assert not (tmp_path / "b").exists()
 
 
-def test_the_file_is_read_back(node: RestNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The disk accepts all writes, but keeps other data."""
+def test_backup_corrupted_on_disk_is_detected_and_removed(
+    node: RestNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The disk accepts all writes, but stores different data."""
 
     def fsync(fd: int) -> None:
         with (tmp_path / "b.tmp").open("r+b") as file:
@@ -175,21 +178,21 @@ def test_the_file_is_read_back(node: RestNode, tmp_path: Path, monkeypatch: pyte
     assert list(tmp_path.iterdir()) == []
 
 
-def test_scheduled_backups_run_until_they_are_stopped(node: RestNode, tmp_path: Path) -> None:
+def test_scheduled_backup_locks_directory_and_exits_0_on_sigterm(node: RestNode, tmp_path: Path) -> None:
     directory = tmp_path / "backups"
     arguments = ["backup", "--every", "6h", "--keep", "3", str(directory), "--endpoints", node.url]
     command = [sys.executable, "-m", "raftkv", *arguments, "--timeout", f"{DEADLINE_S}s"]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         try:
             assert process.stdout is not None
-            said = process.stdout.readline().decode()
+            summary = process.stdout.readline().decode()
             second = run(*arguments)
             process.send_signal(signal.SIGTERM)
             assert process.wait(DEADLINE_S) == 0
         finally:
             process.kill()
     (path,) = directory.glob("raftkv-*")
-    assert said.startswith(f"{path}: 3,000 keys at revision 3000")
+    assert summary.startswith(f"{path}: 3,000 keys at revision 3000")
     assert path.read_bytes() == content(node.service.machine)
     assert second.exit_code == 1
     assert f"in use by another raftkv backup, process {process.pid}" in second.output

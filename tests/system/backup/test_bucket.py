@@ -1,4 +1,4 @@
-"""What a continuous backup relies on in an object store: with a directory, and with a real S3 server."""
+"""Tests for backup storage in a directory and on a real S3 server."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def bucket(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
     return BackupBucket.from_url(f"{BUCKET}/{uuid4()}")
 
 
-def test_an_object_is_never_replaced(bucket: BackupBucket) -> None:
+def test_create_is_idempotent_and_never_overwrites_object(bucket: BackupBucket) -> None:
     bucket.create("one", b"first")
     bucket.create("one", b"first")  # as after a lost response
     with pytest.raises(BackupError, match="already exists with different content"):
@@ -54,7 +54,7 @@ def test_an_object_is_never_replaced(bucket: BackupBucket) -> None:
     assert bucket.read("one") == b"first"
 
 
-def test_one_of_several_clusters_gets_a_path(bucket: BackupBucket) -> None:
+def test_exactly_one_concurrent_ownership_claim_succeeds(bucket: BackupBucket) -> None:
     ids = [f"{number:016}" for number in range(8)]
     with ThreadPoolExecutor(len(ids)) as pool:
         first = list(pool.map(bucket.try_claim_ownership, ids))
@@ -62,7 +62,7 @@ def test_one_of_several_clusters_gets_a_path(bucket: BackupBucket) -> None:
     assert list(map(bucket.try_claim_ownership, ids)) == first
 
 
-def test_a_listing_has_neither_folders_nor_neighbors(bucket: BackupBucket) -> None:
+def test_listing_excludes_subdirectories_sibling_prefixes_and_deleted_objects(bucket: BackupBucket) -> None:
     for url in (f"{bucket.url}/within", f"{bucket.url}2"):
         BackupBucket.from_url(url, create=True).create("other", b"")
     for name in ("one", "two"):
@@ -82,7 +82,7 @@ def test_a_listing_has_neither_folders_nor_neighbors(bucket: BackupBucket) -> No
         ("backups", {"AWS_ACCESS_KEY_ID": "stranger"}, "doesn't know the access key"),
     ],
 )
-def test_errors_of_the_server_name_the_cause_without_the_secret(
+def test_s3_errors_state_cause_without_leaking_secret_key(
     bucket_name: str, variables: dict[str, str], message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in variables.items():
@@ -95,7 +95,7 @@ def test_errors_of_the_server_name_the_cause_without_the_secret(
 
 
 @pytest.mark.usefixtures("s3")
-def test_a_single_backup_is_saved_checked_and_restored(node: RestNode, tmp_path: Path) -> None:
+def test_single_backup_in_s3_is_saved_verified_and_restored(node: RestNode, tmp_path: Path) -> None:
     url = f"{BUCKET}/single/one.snap"
     assert run("backup", url, "--endpoints", node.url).exit_code == 0
     assert "already exists" in run("backup", url, "--endpoints", node.url).stderr
@@ -108,7 +108,7 @@ def test_a_single_backup_is_saved_checked_and_restored(node: RestNode, tmp_path:
 
 
 @pytest.mark.usefixtures("s3")
-def test_a_large_file_travels_in_parts(tmp_path: Path) -> None:
+def test_file_larger_than_s3_part_size_uploads_and_downloads_intact(tmp_path: Path) -> None:
     data = os.urandom(PART_BYTES + 1000)
     url = f"{BUCKET}/large"
     with open_destination(url) as sink:
@@ -118,16 +118,18 @@ def test_a_large_file_travels_in_parts(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("s3")
-def test_scheduled_backups_are_rotated(node: RestNode, tmp_path: Path) -> None:
+def test_s3_rotation_deletes_oldest_backup_but_keeps_other_clusters_backup(
+    node: RestNode, tmp_path: Path
+) -> None:
     directory = parse_location(f"{BUCKET}/nightly/")
-    said = list[str]()
+    warnings = list[str]()
     foreign = next_backup_path(directory, datetime(2026, 1, 1, tzinfo=UTC))
     other = SnapshotEncoder(OwningNode("f" * 16, OWNER.node_id), BACKED_UP)
     with open_destination(str(foreign)) as sink:
         sink.write(tar_file(tmp_path, g1=other.encode_header(b"") + other.encode_trailer()).read_bytes())
     saved: list[str] = []
 
-    def end_if_told() -> None:
+    def exit_when_done() -> None:
         if len(saved) == 3:
             raise SystemExit
 
@@ -137,15 +139,18 @@ def test_scheduled_backups_are_rotated(node: RestNode, tmp_path: Path) -> None:
             directory,
             0.001,
             2,
-            exit_if_signaled=end_if_told,
+            exit_if_signaled=exit_when_done,
             inform=pytest.fail,
-            warn=said.append,
+            warn=warnings.append,
         )
-    assert [each["file"] for each in backup.moments(str(directory))["backups"]] == [str(foreign), *saved[1:]]
-    assert "of another cluster" in said[-1]
+    assert [entry["file"] for entry in backup.moments(str(directory))["backups"]] == [
+        str(foreign),
+        *saved[1:],
+    ]
+    assert "of another cluster" in warnings[-1]
 
 
-def test_a_receipt_names_one_restore_of_one_backup(bucket: BackupBucket) -> None:
+def test_restore_receipt_blocks_only_repeat_of_same_restore(bucket: BackupBucket) -> None:
     bucket.create("monday.snap", b"")
     for source in (bucket.url, f"{bucket.url}/monday.snap"):
         check_not_already_restored(source, "first")

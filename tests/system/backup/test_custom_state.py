@@ -1,4 +1,4 @@
-"""The backup commands, for a cluster with a custom state machine."""
+"""Tests for backups of a cluster with a custom state machine."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.server.embedded import configs
 from tests.support.state_machine.words import Words
 
 
-async def test_commands_save_verify_and_restore_custom_state(tmp_path: Path) -> None:
+async def test_custom_state_is_backed_up_verified_and_restored(tmp_path: Path) -> None:
     path = tmp_path / "backup.snap"
     (config,) = configs(tmp_path / "source", 1)
     async with Node(config, Words()) as node:

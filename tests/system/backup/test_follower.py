@@ -1,4 +1,4 @@
-"""Where a continuous backup reads the log, what it refuses, and that it copies a snapshot beside the log."""
+"""Tests for continuous backup: reading the log, startup errors, and concurrent snapshot uploads."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.waiting import DEADLINE_S, block_until
 
 @pytest.fixture
 def nodes(loop_thread: LoopThread) -> Iterator[list[RestNode]]:
-    """Two of a cluster, and a stranger."""
+    """Two nodes of the same cluster, and a node of another cluster."""
     nodes = [RestNode(loop_thread), RestNode(loop_thread), RestNode(loop_thread, cluster_id="2" * 16)]
     yield nodes
     for node in nodes:
@@ -39,24 +39,24 @@ def read_log(*nodes: RestNode) -> LogExcerpt:
 
 
 @pytest.mark.usefixtures("no_retries")
-def test_the_log_counts_as_compacted_only_if_no_own_node_has_it(nodes: list[RestNode]) -> None:
-    new, old, stranger = nodes
+def test_log_read_reports_compaction_only_if_no_cluster_member_has_entries(nodes: list[RestNode]) -> None:
+    new, old, foreign = nodes
     new.service.barrier_error = RevisionCompacted("gone")
-    assert read_log(new, stranger, old).previous_position.index == 7
+    assert read_log(new, foreign, old).previous_position.index == 7
     with pytest.raises(RevisionCompacted):
-        read_log(new, stranger)
-    stranger.service.barrier_error = RevisionCompacted("gone")
+        read_log(new, foreign)
+    foreign.service.barrier_error = RevisionCompacted("gone")
     with pytest.raises(Unreachable):
-        read_log(stranger)
+        read_log(foreign)
 
 
-def test_a_cluster_that_gives_no_backups_ends_it_at_once(nodes: list[RestNode], tmp_path: Path) -> None:
+def test_continuous_backup_exits_2_if_cluster_rejects_backups(nodes: list[RestNode], tmp_path: Path) -> None:
     nodes[0].service.backup_error = BadRequest("backups only support keys")
-    done = run("backup", "--follow", tmp_path, "--endpoints", nodes[0].url)
-    assert (done.exit_code, "only support keys" in done.output, list(tmp_path.iterdir())) == (2, True, [])
+    result = run("backup", "--follow", tmp_path, "--endpoints", nodes[0].url)
+    assert (result.exit_code, "only support keys" in result.output, list(tmp_path.iterdir())) == (2, True, [])
 
 
-def test_the_log_is_copied_while_a_snapshot_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_log_copying_continues_during_slow_snapshot_upload(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World()
 
     def write_late(*arguments: object) -> None:
@@ -68,9 +68,9 @@ def test_the_log_is_copied_while_a_snapshot_is_slow(monkeypatch: pytest.MonkeyPa
     times = list[int]()
     copier.copy_new_entries()
     for value in range(3):
-        moment = world.write(value)
+        written_at = world.write(value)
         copier.copy_new_entries()
         world.home.log.compact(world.home.log.last_index)
-        times.append(moment)
+        times.append(written_at)
     copy(copier)
-    assert [world.value_at(each) for each in times] == [0, 1, 2]
+    assert [world.value_at(timestamp) for timestamp in times] == [0, 1, 2]

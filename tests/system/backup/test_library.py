@@ -1,4 +1,4 @@
-"""Programs save backups with ``raftkv.backup``, without the command line."""
+"""Tests for using ``raftkv.backup`` as a library."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from tests.support.waiting import DEADLINE_S
 PAGE = Path(__file__).parents[3] / "docs" / "operations" / "backups.md"
 
 
-def test_the_documented_program_needs_no_command_line(node: RestNode, tmp_path: Path) -> None:
+def test_documented_backup_example_runs_without_cli_dependencies(node: RestNode, tmp_path: Path) -> None:
     (program,) = re.findall(r"```python\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)
     program = program.replace('"http://127.0.0.1:8001"', f"{node.url!r}, timeout={DEADLINE_S}")
-    # The import system takes None for "not installed".
-    without = "import sys; sys.modules.update(dict.fromkeys(['click', 'rich', 'structlog']))\n"
-    done = subprocess.run(
-        [sys.executable, "-c", without + program], cwd=tmp_path, capture_output=True, text=True, check=False
+    # None in sys.modules makes an import fail.
+    prelude = "import sys; sys.modules.update(dict.fromkeys(['click', 'rich', 'structlog']))\n"
+    result = subprocess.run(
+        [sys.executable, "-c", prelude + program], cwd=tmp_path, capture_output=True, text=True, check=False
     )
-    assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout.startswith(f"{KEYS} keys, ")
+    assert (result.returncode, result.stderr) == (0, "")
+    assert result.stdout.startswith(f"{KEYS} keys, ")
     assert len(started(tmp_path / "copy" / "n1").machine.store) == KEYS
 
 
-def test_a_backup_is_saved_to_an_open_file(node: RestNode) -> None:
+def test_save_writes_backup_to_file_object(node: RestNode) -> None:
     file = io.BytesIO()
     with Client(node.url, timeout=DEADLINE_S) as client:
         saved = backup.save(client, file)

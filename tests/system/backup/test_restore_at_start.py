@@ -1,4 +1,4 @@
-"""A node that restores by itself, with the real ``raftkv restore`` as its child."""
+"""Tests for automatic restore at startup, which runs ``raftkv restore`` as a child process."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.server.embedded import configs
 from tests.support.waiting import until
 
 
-async def test_a_node_starts_with_its_backup_or_not_at_all(tmp_path: Path) -> None:
+async def test_startup_fails_while_backup_is_missing_and_restores_once_present(tmp_path: Path) -> None:
     file = tmp_path / "monday.snap"
     (config,) = configs(tmp_path, 1, restore_from=str(file), restore_bump_revision=100)
     with pytest.raises(FatalNodeError, match=r"can't be restored.*monday\.snap") as failed:
@@ -31,7 +31,7 @@ async def test_a_node_starts_with_its_backup_or_not_at_all(tmp_path: Path) -> No
         assert node.status()["revision"] == 103
 
 
-async def test_a_restore_on_a_full_disk_names_the_lack_of_space_and_succeeds_later(tmp_path: Path) -> None:
+async def test_restore_on_full_disk_exits_73_and_succeeds_after_space_is_freed(tmp_path: Path) -> None:
     file = tmp_path / "monday.snap"
     file.write_bytes(content(sample(3)))
     (config,) = configs(tmp_path, 1, restore_from=str(file))
@@ -46,7 +46,7 @@ async def test_a_restore_on_a_full_disk_names_the_lack_of_space_and_succeeds_lat
             await until(lambda: node.leader)
 
 
-async def test_options_that_are_left_in_place_do_not_restore_after_all_disks_are_lost(
+async def test_repeated_restore_after_data_loss_requires_new_restore_name(
     tmp_path: Path,
 ) -> None:
     (file := tmp_path / "monday.snap").write_bytes(content(sample(3)))

@@ -1,4 +1,4 @@
-"""A server that lacks a part of S3's API: each kind of backup works anyway, or names the lack."""
+"""Tests for backups to servers with a partial S3 API: they succeed, or report the missing feature."""
 
 from __future__ import annotations
 
@@ -26,22 +26,22 @@ from tests.support.waiting import DEADLINE_S
 CONTENT = os.urandom(2 << 20)
 OBJECT = f"{BUCKET}/one"
 
-# A server may refuse a range, ignore it, or send it with the status of a whole object, as rclone does.
+# A server may reject a range, ignore it, or send it with status 200, as rclone does.
 WAYS_WITH_RANGES = ["", "ranges", "ranges: ignored", "ranges: status"]
 
 
 class Server(ThreadingHTTPServer):
-    """It has one bucket, and neither bulk deletions nor multipart uploads."""
+    """A fake S3 server with one bucket, and without bulk deletes or multipart uploads."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
         self.objects: dict[str, bytes] = {}
         self.lacks = ""
 
-        # The next responses with an object break off after these numbers of bytes.
+        # The next downloads are truncated after these numbers of bytes.
         self.breaks: list[int] = []
 
-        # This has the first byte of each response with an object.
+        # The start offset of each download.
         self.sent_from: list[int] = []
 
     def handle_error(self, *_: object) -> None:
@@ -140,16 +140,14 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
 
 
 @pytest.mark.parametrize("lacks", [*WAYS_WITH_RANGES, "listings", "conditions", "deletions"])
-def test_a_single_backup_needs_only_plain_reads_and_writes(
-    server: Server, node: RestNode, lacks: str
-) -> None:
+def test_single_backup_needs_only_plain_s3_get_and_put(server: Server, node: RestNode, lacks: str) -> None:
     server.lacks = lacks
     assert run("backup", OBJECT, "--endpoints", node.url).exit_code == 0
     assert backup.verify(OBJECT)["keys"] == KEYS
 
 
 @pytest.mark.parametrize("lacks", WAYS_WITH_RANGES)
-def test_an_object_is_read_at_any_position(server: Server, lacks: str) -> None:
+def test_reader_seeks_to_any_offset_with_or_without_range_support(server: Server, lacks: str) -> None:
     server.lacks = lacks
     server.objects["one"] = CONTENT
     with S3Path.from_url(OBJECT).open_reader() as file:
@@ -157,7 +155,7 @@ def test_an_object_is_read_at_any_position(server: Server, lacks: str) -> None:
             file.seek(offset)
             assert file.read(50_000) == CONTENT[offset : offset + 50_000]
 
-    # Without ranges, the object is only requested again to learn that, and to go back.
+    # Without range support, extra requests only detect that, or seek backward.
     if lacks:
         assert len(server.sent_from) <= 4
     else:
@@ -165,7 +163,7 @@ def test_an_object_is_read_at_any_position(server: Server, lacks: str) -> None:
 
 
 @pytest.mark.parametrize("lacks", WAYS_WITH_RANGES)
-def test_a_download_continues_as_long_as_it_makes_progress(server: Server, lacks: str) -> None:
+def test_interrupted_download_resumes_only_while_making_progress(server: Server, lacks: str) -> None:
     server.lacks = lacks
     server.objects["one"] = CONTENT
     server.breaks = [50_000 * number for number in range(1, 7)]
@@ -179,7 +177,7 @@ def test_a_download_continues_as_long_as_it_makes_progress(server: Server, lacks
 
 
 @pytest.mark.parametrize("lacks", WAYS_WITH_RANGES)
-def test_two_versions_of_an_object_are_never_mixed(server: Server, lacks: str) -> None:
+def test_download_fails_if_object_is_replaced_midway(server: Server, lacks: str) -> None:
     server.lacks = lacks
     server.objects["one"] = CONTENT
     server.breaks = [50_000]
@@ -190,34 +188,42 @@ def test_two_versions_of_an_object_are_never_mixed(server: Server, lacks: str) -
 
 
 @pytest.mark.usefixtures("server")
-def test_a_large_backup_names_multipart_uploads(tmp_path: Path) -> None:
+def test_large_upload_reports_missing_multipart_support(tmp_path: Path) -> None:
     (path := tmp_path / "large").write_bytes(bytes(s3.PART_BYTES + 1))
     with path.open("rb") as file, pytest.raises(BackupError, match="doesn't support multipart uploads"):
         S3Path.from_url(OBJECT).upload(file)
 
 
 def back_up_twice(node: RestNode) -> list[str]:
-    """Makes scheduled backups, of which one is kept. Returns the warnings."""
+    """Run two scheduled backups with a retention of one, and return the warnings."""
     saved: list[object] = []
     warnings: list[str] = []
 
     def save(path: S3Path) -> None:
         saved.append(backup.save(client, str(path)))
 
-    def end_if_told() -> None:
+    def exit_when_done() -> None:
         if len(saved) == 2:
             raise SystemExit
 
     directory = S3Path.from_url(f"{BUCKET}/nightly")
     with Client(node.url, timeout=DEADLINE_S) as client, pytest.raises(SystemExit):
         run_backup_schedule(
-            save, directory, 0.001, 1, exit_if_signaled=end_if_told, inform=pytest.fail, warn=warnings.append
+            save,
+            directory,
+            0.001,
+            1,
+            exit_if_signaled=exit_when_done,
+            inform=pytest.fail,
+            warn=warnings.append,
         )
     return warnings
 
 
 @pytest.mark.parametrize("lacks", [*WAYS_WITH_RANGES, "conditions"])
-def test_scheduled_backups_are_rotated(server: Server, node: RestNode, lacks: str) -> None:
+def test_backup_rotation_needs_neither_ranges_nor_conditional_writes(
+    server: Server, node: RestNode, lacks: str
+) -> None:
     server.lacks = lacks
     assert back_up_twice(node) == []
     assert len(server.objects) == 1
@@ -226,14 +232,14 @@ def test_scheduled_backups_are_rotated(server: Server, node: RestNode, lacks: st
 @pytest.mark.parametrize(
     ("lacks", "warning"), [("deletions", "can't delete objects"), ("listings: empty", "The listing of")]
 )
-def test_scheduled_backups_say_why_none_is_deleted(
+def test_backup_rotation_warns_if_delete_fails_or_listing_is_empty(
     server: Server, node: RestNode, lacks: str, warning: str
 ) -> None:
     server.lacks = lacks
     assert warning in back_up_twice(node)[-1]
 
 
-def test_scheduled_backups_do_not_begin_without_listings(server: Server, node: RestNode) -> None:
+def test_scheduled_backup_exits_1_if_listing_is_unsupported(server: Server, node: RestNode) -> None:
     server.lacks = "listings"
     failed = run("backup", "--every", "1h", f"{BUCKET}/nightly", "--endpoints", node.url)
     assert failed.exit_code == 1
@@ -248,7 +254,7 @@ def test_scheduled_backups_do_not_begin_without_listings(server: Server, node: R
         ("listings: empty", "listing lacks"),
     ],
 )
-def test_a_continuous_backup_does_not_begin_without_what_it_needs(
+def test_ownership_claim_fails_without_conditional_writes_or_listing(
     server: Server, lacks: str, message: str
 ) -> None:
     server.lacks = lacks
@@ -256,7 +262,7 @@ def test_a_continuous_backup_does_not_begin_without_what_it_needs(
         BackupBucket.from_url(f"{BUCKET}/prod").try_claim_ownership("a" * 16)
 
 
-def test_a_continuous_backup_needs_neither_ranges_nor_bulk_deletions(
+def test_backup_bucket_needs_neither_ranges_nor_bulk_deletes(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server.lacks = "ranges"

@@ -1,4 +1,4 @@
-"""S3 behind a link that is slow, breaks or is dead, and servers that can't be used."""
+"""Tests for slow, interrupted and dead S3 connections, and for misconfigured endpoints."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CONTENT = os.urandom(300_000)
 
 
 class Server(ThreadingHTTPServer):
-    """It has room for one object."""
+    """A fake S3 server that stores one object."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
@@ -52,7 +52,7 @@ class Handler(BaseHTTPRequestHandler):
         self._begin(404, 0)
 
     def do_GET(self) -> None:
-        # This is counted first, because the test goes on as soon as it has the response.
+        # Count before responding, because the test continues as soon as it has the response.
         body = self.server.content[: 10 if self.server.breaks else None]
         self.server.breaks = max(0, self.server.breaks - 1)
         self._begin(200, len(self.server.content))
@@ -80,13 +80,13 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
 
 
 @pytest.mark.usefixtures("server")
-def test_only_silence_ends_a_download() -> None:
+def test_s3_client_has_30s_read_timeout_and_1_day_total_timeout() -> None:
     options = s3.create_s3_store("s3://a/b").client_options
     assert options is not None
     assert (options["timeout"], options["read_timeout"]) == ("1day", "30s")
 
 
-def test_an_upload_may_last_while_the_server_responds(
+def test_slow_upload_does_not_time_out_while_server_responds_to_probes(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bucket = BackupBucket.from_url("s3://a/b")
@@ -96,7 +96,7 @@ def test_an_upload_may_last_while_the_server_responds(
     assert bucket.read("one") == CONTENT
 
 
-def test_a_download_that_breaks_off_is_repeated(server: Server) -> None:
+def test_interrupted_download_is_retried_up_to_three_times(server: Server) -> None:
     bucket = BackupBucket.from_url("s3://a/b")
     bucket.create("one", CONTENT)
     server.breaks = 3
@@ -106,9 +106,12 @@ def test_a_download_that_breaks_off_is_repeated(server: Server) -> None:
         bucket.read("one")
 
 
-def test_a_dead_link_is_noticed(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listing_and_upload_time_out_when_server_does_not_respond(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(s3, "STALL_TIMEOUT_S", 0.05)
-    server.is_dead, bucket = True, BackupBucket.from_url("s3://a/b")
+    server.is_dead = True
+    bucket = BackupBucket.from_url("s3://a/b")
     for call in (
         bucket.list_object_sizes,
         lambda: bucket.create("one", b""),
@@ -118,7 +121,7 @@ def test_a_dead_link_is_noticed(server: Server, monkeypatch: pytest.MonkeyPatch)
             call()
 
 
-def test_a_private_ca_is_explained_and_can_be_trusted(
+def test_private_ca_fails_with_hint_until_aws_ca_bundle_is_set(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = node_files()
@@ -132,7 +135,9 @@ def test_a_private_ca_is_explained_and_can_be_trusted(
     BackupBucket.from_url("s3://a/b").create("one", CONTENT)
 
 
-def test_a_wrong_endpoint_is_explained(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_s3_unreachable_or_invalid_endpoint_raises_specific_error(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
     server.content = b"<html><p>Welcome</html>"
     endpoints = {
         f"http://127.0.0.1:{server.server_port}": "doesn't answer like an S3 server",

@@ -1,4 +1,4 @@
-"""One backup covers all groups of a sharded store, also while shards move, or else there is none."""
+"""Tests for all-or-nothing backups of a sharded store, including during shard moves."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ STAYS = "stays"  # a key of a shard that doesn't move
 
 @pytest.fixture
 def groups(loop_thread: LoopThread, request: pytest.FixtureRequest) -> Iterator[Groups]:
-    """Each has one key. The parameter, if any, is their root token."""
+    """Two groups with one key each. The optional parameter is their root token."""
     groups = Groups(loop_thread, getattr(request, "param", None))
     for key in (KEY, STAYS):
         assert groups.ask(groups.home, "PUT", f"/v1/kv/{key}", b"v").status == 201
@@ -37,7 +37,7 @@ def groups(loop_thread: LoopThread, request: pytest.FixtureRequest) -> Iterator[
 
 @pytest.fixture
 def file(groups: Groups, tmp_path: Path) -> Path:
-    """A backup that g2 was asked for."""
+    """A backup requested from g2."""
     path = tmp_path / "all.snap"
     result = backup(path, endpoints=groups.other.url)
     assert result.exit_code == 0, result.output
@@ -54,25 +54,25 @@ def shares(document: dict[str, Any]) -> list[tuple[str, int, int]]:
     return [(group["group"], group["shards"], group["keys"]) for group in document["groups"]]
 
 
-def test_any_group_gives_a_backup_of_all(groups: Groups, tmp_path: Path) -> None:
+def test_backup_from_any_group_includes_all_groups(groups: Groups, tmp_path: Path) -> None:
     g1 = ("g1", 255, 1)
     g2 = ("g2", 1, 1)
     for node, expected in ((groups.home, [g1, g2]), (groups.other, [g2, g1])):
         path = tmp_path / "all.snap"
-        done = json.loads(backup(path, "--force", "--output", "json", endpoints=node.url).output)
-        assert (done["keys"], shares(done)) == (2, expected)
-        assert {**verified(path), "endpoint": node.url} == done
+        saved = json.loads(backup(path, "--force", "--output", "json", endpoints=node.url).output)
+        assert (saved["keys"], shares(saved)) == (2, expected)
+        assert {**verified(path), "endpoint": node.url} == saved
         assert (list(tmp_path.iterdir()), path.stat().st_mode & 0o777) == ([path], 0o600)
 
 
-def test_standard_output_gets_the_tar_file(groups: Groups, file: Path) -> None:
+def test_sharded_backup_to_stdout_equals_backup_file(groups: Groups, file: Path) -> None:
     result = run("backup", "-", "--endpoints", groups.other.url)
     assert result.stdout_bytes == file.read_bytes()
     assert result.stderr.startswith("standard output: 2 keys in 2 groups")
 
 
 @pytest.mark.parametrize("groups", [ROOT_TOKEN], indirect=True)
-def test_all_groups_get_the_credentials(groups: Groups, tmp_path: Path) -> None:
+def test_token_from_file_or_pipe_authenticates_backup_of_all_groups(groups: Groups, tmp_path: Path) -> None:
     path = tmp_path / "all.snap"
     token = tmp_path / "token"
     token.write_text(ROOT_TOKEN)
@@ -80,13 +80,15 @@ def test_all_groups_get_the_credentials(groups: Groups, tmp_path: Path) -> None:
     assert backup(path, "--token-file", str(token), endpoints=groups.other.url).exit_code == 0
     assert len(verified(path)["groups"]) == 2
     with piped(ROOT_TOKEN) as pipe:
-        done = backup(tmp_path / "again.snap", "--token-file", str(pipe), endpoints=groups.other.url)
-    assert done.exit_code == 0, done.output
+        result = backup(tmp_path / "again.snap", "--token-file", str(pipe), endpoints=groups.other.url)
+    assert result.exit_code == 0, result.output
 
 
 @pytest.mark.usefixtures("no_retries")
 @pytest.mark.parametrize("previous", [False, True], ids=["a stranger", "a restored copy"])
-def test_another_cluster_at_an_address_is_no_part(groups: Groups, previous: bool, tmp_path: Path) -> None:
+def test_backup_fails_if_group_address_belongs_to_another_cluster(
+    groups: Groups, previous: bool, tmp_path: Path
+) -> None:
     real = groups.other.service
     groups.other.restart(
         FakeService(
@@ -106,7 +108,7 @@ def test_another_cluster_at_an_address_is_no_part(groups: Groups, previous: bool
 
 
 @pytest.mark.parametrize("misses", [1, download.MAX_ATTEMPTS])
-def test_parts_that_miss_a_moving_shard_are_taken_again(
+def test_backup_that_misses_moving_shard_is_retried_up_to_attempt_limit(
     groups: Groups, misses: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The target's first snapshots are from before the move, and the source's from after it."""
@@ -127,7 +129,7 @@ def test_parts_that_miss_a_moving_shard_are_taken_again(
         assert (result.exit_code, list(tmp_path.iterdir())) == (1, [])
 
 
-def test_the_client_gives_no_partial_backup(groups: Groups) -> None:
+def test_client_backup_of_sharded_store_raises_cross_shard(groups: Groups) -> None:
     with (
         Client(groups.home.url, timeout=DEADLINE_S) as client,
         pytest.raises(CrossShard, match="raftkv backup"),
@@ -135,10 +137,10 @@ def test_the_client_gives_no_partial_backup(groups: Groups) -> None:
         list(client.backup())
 
 
-def test_each_group_is_restored_in_a_drill(file: Path) -> None:
-    found = verified(file, "--restore")
-    assert [group["restored"]["compared_keys"] for group in found["groups"]] == [1, 1]
+def test_trial_restore_compares_keys_of_every_group(file: Path) -> None:
+    report = verified(file, "--restore")
+    assert [group["restored"]["compared_keys"] for group in report["groups"]] == [1, 1]
 
 
-def test_the_group_that_was_asked_is_restored_by_default(file: Path, tmp_path: Path) -> None:
+def test_restore_defaults_to_group_that_backup_was_requested_from(file: Path, tmp_path: Path) -> None:
     assert json.loads(restore(file, tmp_path / "n1", "--output", "json").output)["group"] == "g2"

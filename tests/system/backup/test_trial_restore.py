@@ -1,4 +1,4 @@
-"""``raftkv snapshot verify --restore``: a backup is restored to a real cluster."""
+"""Tests for ``raftkv snapshot verify --restore``, which restores a backup to a real cluster."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.state_machine.encoded import (
 )
 from tests.support.waiting import DEADLINE_S
 
-KEYS = 1_000  # without the one that has a lease
+KEYS = 1_000  # excluding the leased key
 
 
 @pytest.fixture
@@ -39,14 +39,16 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
-def test_the_restored_cluster_has_all_keys(file: Path) -> None:
+def test_trial_restore_starts_three_nodes_and_compares_all_unleased_keys(file: Path) -> None:
     result = run("snapshot", "verify", "--restore", file, "--output", "json")
     assert result.exit_code == 0, result.output
     restored = json.loads(result.output)["restored"]
     assert (restored["nodes"], restored["compared_keys"]) == (3, KEYS)
 
 
-def test_a_cluster_with_other_keys_is_noticed(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trial_restore_fails_if_restored_keys_differ_from_backup(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     barrier = Node.barrier
 
     async def write(node: Node, **options: Any) -> None:
@@ -60,7 +62,7 @@ def test_a_cluster_with_other_keys_is_noticed(file: Path, monkeypatch: pytest.Mo
     assert "the keys of the restored" in result.output
 
 
-def test_it_works_within_an_event_loop(file: Path) -> None:
+def test_trial_restore_can_be_called_from_running_event_loop(file: Path) -> None:
     async def verify() -> dict[str, Any]:
         return backup.verify(file, trial_restore=True)
 

@@ -1,4 +1,4 @@
-"""A REST server on a real socket, for commands in this process and in others."""
+"""Fixtures with a REST server on a real socket, for in-process and subprocess commands."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What commands make of real connections that break. The other failures are tested in memory."""
+"""Tests for CLI commands on real connections that break. Other failures are tested in memory."""
 
 from __future__ import annotations
 
@@ -10,23 +10,25 @@ from tests.support.cli.run_commands import run_at
 
 
 @pytest.mark.parametrize("fault", [CUT, CUT_LATE, HALF, GARBAGE], ids=str)
-def test_a_read_goes_on_and_a_write_is_unknown(thread: LoopThread, fault: Fault) -> None:
+def test_broken_connection_fails_over_read_but_write_exits_3_without_retry(
+    thread: LoopThread, fault: Fault
+) -> None:
     with faulty_nodes(thread, fault, None) as (one, two):
         two.store.put(b"k", b"v", None)
         endpoints = f"{DEAD_URL},{one.url},{two.url}"
         assert run_at(endpoints, "get", "k").stdout == "v"
         one.passes_reads = True
         assert run_at(endpoints, "put", "k", "w").exit_code == 3
-        assert [sum(each.startswith("PUT") for each in node.requests) for node in (one, two)] == [1, 0]
+        assert [sum(request.startswith("PUT") for request in node.requests) for node in (one, two)] == [1, 0]
 
 
-def test_a_large_body_refused_while_it_is_sent_is_no_unknown(thread: LoopThread) -> None:
+def test_body_rejected_during_upload_exits_1_with_limit_error(thread: LoopThread) -> None:
     with faulty_nodes(thread, HASTY) as (node,):
         result = run_at(node.url, "put", "k", "-", stdin=b"x" * (32 << 20))
     assert (result.exit_code, "over the limit" in result.stderr) == (1, True), result.stderr
 
 
-def test_https_without_a_proxy(node: RestNode) -> None:
+def test_https_url_for_plaintext_node_exits_4_and_suggests_http(node: RestNode) -> None:
     result = run_at(node.url.replace("http:", "https:"), "put", "k", "v")
     assert result.exit_code == 4
     assert "this node doesn't use TLS: write http:// instead of https://" in result.stderr

@@ -1,7 +1,7 @@
-"""A command and its child processes are stopped when the lease ends or ``raftkv`` dies.
+"""Tests for supervising a command's process tree: lease loss, signals and terminal job control.
 
-A command's processes hold its standard output, so that its end shows that all of them are gone.
-No lease runs out by itself here: see ``unit/cli/test_watchdog`` for the times.
+All of a command's processes hold its stdout, so EOF shows that they have exited. No lease expires on the
+server here: see ``unit/cli/test_watchdog`` for the timing.
 """
 
 from __future__ import annotations
@@ -47,14 +47,14 @@ def holding(node: RestNode, holder: str, *command: str) -> AbstractContextManage
 
 
 def ended(process: subprocess.Popen[bytes]) -> bytes:
-    """Wait until no process of the command is left. What it still wrote."""
+    """Wait until all of the command's processes have exited, and return their remaining output."""
     return process.communicate(timeout=DEADLINE_S)[0]
 
 
 @pytest.mark.parametrize(
     ("holder", "script"), spread_rows([*((holder, SCRIPT) for holder in HOLDERS), ("service", STUBBORN)], 3)
 )
-def test_all_processes_of_a_command_end_when_its_lease_does(
+def test_process_tree_is_terminated_when_lease_is_revoked(
     node: RestNode, holder: str, script: tuple[str, ...]
 ) -> None:
     with holding(node, holder, *script) as process:
@@ -65,15 +65,15 @@ def test_all_processes_of_a_command_end_when_its_lease_does(
 
 
 @pytest.mark.parametrize("holder", spread(HOLDERS, 3))
-def test_all_processes_of_a_command_end_when_raftkv_is_killed(node: RestNode, holder: str) -> None:
+def test_process_tree_is_terminated_when_raftkv_is_killed(node: RestNode, holder: str) -> None:
     with holding(node, holder, *STUBBORN) as process:
         assert says(process) == b"runs\n"
-        os.killpg(process.pid, signal.SIGKILL)  # with all of its own group
+        os.killpg(process.pid, signal.SIGKILL)  # raftkv's entire process group
         assert ended(process) == b""
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems can't do this")
-def test_all_processes_of_a_command_end_when_the_watchdog_is_killed_too(node: RestNode) -> None:
+def test_process_tree_is_terminated_when_raftkv_and_watchdog_are_killed(node: RestNode) -> None:
     with holding(node, "lock", *STUBBORN) as process:
         assert says(process) == b"runs\n"
         both = [process.pid, *children(process.pid, watchdogs=True)]
@@ -94,8 +94,8 @@ with supervise_command(tuple(sys.argv[1:]), {}, grace_s=10, lease=(0.5, float("i
 """
 
 
-def test_a_command_ends_while_raftkv_is_suspended(node: RestNode) -> None:
-    """Its lock will be another's, and raftkv can't do anything about it."""
+def test_command_is_terminated_at_lease_deadline_while_raftkv_is_suspended(node: RestNode) -> None:
+    """Another client can acquire the lock while raftkv is unable to react."""
     program = (sys.executable, "-c", SUSPENDS_ITSELF)
     with started(node, *SCRIPT, program=program, stdin=subprocess.PIPE) as process:
         assert says(process) == b"runs\n"
@@ -107,9 +107,7 @@ def test_a_command_ends_while_raftkv_is_suspended(node: RestNode) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_the_lock_is_released_when_all_processes_of_the_command_are_gone(
-    node: RestNode, number: signal.Signals
-) -> None:
+def test_signal_terminates_process_tree_and_releases_lock(node: RestNode, number: signal.Signals) -> None:
     """A signal ends the script; its worker in the background ignores it."""
     script = ("sh", "-c", f"sh -c 'trap \"\" TERM INT HUP; echo runs; {WORKER}' & wait")
     with holding(node, "lock", *script) as process:
@@ -120,7 +118,7 @@ def test_the_lock_is_released_when_all_processes_of_the_command_are_gone(
     assert leases_in(node, JOB) == []
 
 
-def test_what_a_command_leaves_running_is_stopped_before_the_lock_is_released(node: RestNode) -> None:
+def test_leftover_background_process_is_stopped_before_lock_is_released(node: RestNode) -> None:
     worker = f"trap 'echo told; read line <&3; exit' TERM; echo runs; {WORKER}"
     script = f"exec 3<&0; ({worker}) & read line; exit 5"
     line = ("lock", "job", "--ttl", TTL, "--grace", "1h", "--", "sh", "-c", script)
@@ -131,8 +129,8 @@ def test_what_a_command_leaves_running_is_stopped_before_the_lock_is_released(no
         assert (ended(process), process.returncode, leases_in(node, JOB)) == (b"", 5, [])
 
 
-def test_a_signal_goes_to_the_first_process_only(node: RestNode) -> None:
-    """A server tells its workers itself, when they have finished their tasks."""
+def test_sigterm_is_forwarded_only_to_main_process(node: RestNode) -> None:
+    """A server stops its own workers once they have finished their tasks."""
     worker = "(echo runs; read line <&3; echo finished) &"
     script = f"exec 3<&0; trap 'echo told; wait; exit 5' TERM; {worker} wait"
     line = ("lock", "job", "--ttl", TTL, "--grace", "1h", "--", "sh", "-c", script)
@@ -151,7 +149,8 @@ os.execv(sys.executable, [sys.executable, "-m", "raftkv", *sys.argv[1:]])
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems can't do this")
-def test_the_first_process_of_a_container_reaps_orphans(node: RestNode) -> None:
+def test_raftkv_reaps_adopted_orphan_processes(node: RestNode) -> None:
+    """This matters when raftkv is PID 1 in a container."""
     line = ("lock", "job", "--ttl", TTL, "--", "sh", "-c", "(sleep 3600 & echo $!); read line; exit 5")
     with started(
         node, *line, program=(sys.executable, "-c", ADOPTS_ORPHANS), stdin=subprocess.PIPE
@@ -164,7 +163,7 @@ def test_the_first_process_of_a_container_reaps_orphans(node: RestNode) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems can't do this")
-def test_a_zombie_is_not_waited_for() -> None:
+def test_zombie_in_process_group_does_not_block_stop() -> None:
     with child.supervise_command(("sleep", "3600"), {}, grace_s=3600) as running:
         group = running._group._group_leader.pid
         with subprocess.Popen(["true"], process_group=group):
@@ -172,7 +171,7 @@ def test_a_zombie_is_not_waited_for() -> None:
             assert running.wait(DEADLINE_S) == 128 + signal.SIGTERM
 
 
-def test_a_renewal_counts_that_comes_while_the_command_starts(
+def test_lease_renewal_during_watchdog_startup_keeps_command_running(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     slow_start = ("sh", "-c", f'until [ -e {tmp_path}/renewed ]; do sleep 0.02; done; exec "$@"', "sh")
@@ -183,14 +182,14 @@ def test_a_renewal_counts_that_comes_while_the_command_starts(
         assert running.wait(DEADLINE_S) == 0
 
 
-def test_a_command_that_is_killed_without_a_warning_counts_as_stopped() -> None:
-    """As by a watchdog that got no CPU time for long. The lease may have been renewed by now."""
+def test_command_killed_past_lease_deadline_is_reported_as_lease_lost() -> None:
+    """A watchdog that was starved of CPU skips SIGTERM. The lease may have been renewed since."""
     with child.supervise_command(("sleep", "3600"), {}, grace_s=10, lease=(10, time.monotonic())) as running:
         assert running.wait(DEADLINE_S) == 128 + signal.SIGKILL
         assert running.has_lost_lease
 
 
-def test_a_watchdog_that_was_killed_is_replaced(node: RestNode) -> None:
+def test_killed_watchdog_is_replaced(node: RestNode) -> None:
     with holding(node, "lock", *SCRIPT) as process:
         assert says(process) == b"runs\n"
         (first,) = children(process.pid, watchdogs=True)
@@ -219,7 +218,7 @@ class Shell:
         os.write(self._terminal, (line + end).encode())
 
     def interrupt(self) -> None:
-        """Ctrl-C. NB: the terminal forgets what is typed before it has dealt with that."""
+        """Press Ctrl-C, and wait for the prompt, because the terminal discards earlier input."""
         # After "fg", the shell keeps the terminal for a moment.
         block_until(lambda: os.tcgetpgrp(self._terminal) != self._pid)
         self.type("\x03", end="")
@@ -244,7 +243,7 @@ def shell(node: RestNode) -> Iterator[Shell]:
     shell.close()
 
 
-def test_a_command_reads_from_the_terminal(shell: Shell) -> None:
+def test_command_reads_from_terminal_and_shell_regains_terminal_afterwards(shell: Shell) -> None:
     shell.type("raftkv lock job --ttl 1h -- sh -c 'echo ready; read line; echo got $line'; echo code $?")
     shell.until("ready")
     shell.type("this")
@@ -256,9 +255,9 @@ def test_a_command_reads_from_the_terminal(shell: Shell) -> None:
 
 
 @pytest.mark.parametrize("reads", [False, True])
-def test_ctrl_c_ends_the_command(shell: Shell, reads: bool) -> None:
-    does = "read line; echo got $line; read line" if reads else f"echo got this; {WORKER}"
-    shell.type(f"raftkv lock job --ttl 1h -- sh -c 'echo ready; {does}'")
+def test_ctrl_c_terminates_command_with_exit_code_130(shell: Shell, reads: bool) -> None:
+    script = "read line; echo got $line; read line" if reads else f"echo got this; {WORKER}"
+    shell.type(f"raftkv lock job --ttl 1h -- sh -c 'echo ready; {script}'")
     shell.until("ready")
     if reads:
         shell.type("this")
@@ -269,9 +268,9 @@ def test_ctrl_c_ends_the_command(shell: Shell, reads: bool) -> None:
 
 
 @pytest.mark.parametrize("reads", [False, True])
-def test_ctrl_z_stops_the_command_until_it_is_continued(shell: Shell, reads: bool) -> None:
-    does = "read line; echo got $line; read line" if reads else f"echo got this; {WORKER}"
-    shell.type(f"raftkv lock job --ttl 1h -- sh -c 'echo ready; {does}; exit 7'")
+def test_ctrl_z_suspends_command_and_fg_resumes_command(shell: Shell, reads: bool) -> None:
+    script = "read line; echo got $line; read line" if reads else f"echo got this; {WORKER}"
+    shell.type(f"raftkv lock job --ttl 1h -- sh -c 'echo ready; {script}; exit 7'")
     shell.until("ready")
     if reads:
         shell.type("this")

@@ -1,4 +1,4 @@
-"""The blocking client, the command line and REST accept the same forms of a duration."""
+"""Tests for duration formats in the blocking client, the CLI and the REST API."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.api.node import RestNode
 from tests.support.loop_thread import LoopThread
 
 
-def test_every_interface_accepts_them() -> None:
+def test_client_cli_and_rest_accept_durations_with_or_without_unit() -> None:
     with closing(LoopThread()) as thread, closing(RestNode(thread)) as node, capture_logs():
         with Client(node.url, timeout="2m", learn=False) as client:
             for ttl in (3600, "1h", "3600", timedelta(hours=1)):
@@ -35,8 +35,8 @@ def test_every_interface_accepts_them() -> None:
                 "--output",
                 "json",
             ]
-            done = CliRunner().invoke(main, arguments)
-            assert msgspec.json.decode(done.stdout)["ttl_ms"] == 30_000, done.output
+            result = CliRunner().invoke(main, arguments)
+            assert msgspec.json.decode(result.stdout)["ttl_ms"] == 30_000, result.output
         with Connection(node) as connection:
             for ttl_json in (b"30", b'"30s"', b'"30"'):
                 reply = connection.request("POST", "/v1/leases?timeout=60", body=b'{"ttl": %s}' % ttl_json)

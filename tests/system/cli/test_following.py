@@ -1,4 +1,4 @@
-"""Commands that follow changes print them at once, also into a pipe, and end on a signal."""
+"""Tests that streaming commands print changes immediately, even to a pipe, and exit on a signal."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from tests.support.waiting import DEADLINE_S
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["SIGINT", "SIGTERM"])
-def test_status_tells_events_until_it_is_stopped(thread: LoopThread, number: signal.Signals) -> None:
+def test_status_watch_prints_cluster_events_and_exits_0_on_signal(
+    thread: LoopThread, number: signal.Signals
+) -> None:
     with faulty_nodes(thread, None, None) as (one, two):
         one.service.status_report = report("n1", "leader", 3, "n1")
         two.service.status_report = report("n2", "follower", 3, "n1")
@@ -38,7 +40,9 @@ def test_status_tells_events_until_it_is_stopped(thread: LoopThread, number: sig
         ("watch --from 1 --limit 2", -signal.SIGTERM),
     ],
 )
-def test_sigterm_is_the_normal_end_unless_there_is_a_limit(node: RestNode, command: str, code: int) -> None:
+def test_streaming_command_exits_0_on_sigterm_unless_limit_is_set(
+    node: RestNode, command: str, code: int
+) -> None:
     run(node, "put", "a", "v")
     with started(node, *command.split()) as process:
         says(process)

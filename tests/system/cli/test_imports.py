@@ -1,4 +1,4 @@
-"""The commands that scripts and health checks run often start quickly."""
+"""Tests that commands used by scripts and health checks avoid slow imports."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ print(json.dumps(list(sys.modules)), file=sys.stderr)
 
 
 @pytest.mark.parametrize("command", ["health", "put k v", "get k", "list", "export"])
-def test_what_takes_long_to_import_is_not_imported(node: RestNode, command: str) -> None:
+def test_common_commands_do_not_import_slow_modules(node: RestNode, command: str) -> None:
     node.store.put(b"k", b"v", None)
     line = [sys.executable, "-c", RUN, *command.split()]
-    done = subprocess.run(line, env=variables(node.url), capture_output=True, text=True, check=True)
-    assert SLOW & set(json.loads(done.stderr)) == set()
+    result = subprocess.run(line, env=variables(node.url), capture_output=True, text=True, check=True)
+    assert SLOW & set(json.loads(result.stderr)) == set()

@@ -1,4 +1,4 @@
-"""Commands in other surroundings: without an extra, in another locale, and in the completion of bash.
+"""Tests for the CLI without the server extra, in a non-UTF-8 locale, and with shell completion.
 
 ``scripts/e2e packages`` tests the extras with real installations.
 """
@@ -18,7 +18,7 @@ from raftkv.cli import main
 from raftkv.cli.completion import SHELLS
 
 SERVER_PACKAGES = ("prometheus_client", "structlog", "uvloop")
-# The import system takes None for "not installed".
+# None in sys.modules makes an import fail.
 RUN = f"""
 import json, sys
 sys.modules.update(dict.fromkeys({SERVER_PACKAGES!r}))
@@ -39,18 +39,18 @@ HINT = (
 )
 
 
-def test_commands_that_need_the_server_say_how_to_install_it() -> None:
-    done = subprocess.run(
+def test_server_commands_print_install_hint_without_server_extra() -> None:
+    result = subprocess.run(
         [sys.executable, "-c", RUN, "--version", *NEED_IT], capture_output=True, text=True, check=True
     )
-    (version, *others), client, node = json.loads(done.stdout)
+    (version, *others), client, node = json.loads(result.stdout)
     assert version[0] == 0
     assert others == [[1, f"Error: {HINT}\n"]] * len(NEED_IT)
     assert (client, node) == ("Client", HINT)
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_each_shell_has_a_script_that_asks_raftkv(shell: str) -> None:
+def test_completion_command_prints_script_for_each_shell(shell: str) -> None:
     """For bash, click starts a process to check its version."""
     result = CliRunner().invoke(main, ["completion", shell])
     assert (result.exit_code, result.stderr) == (0, "")
@@ -58,21 +58,21 @@ def test_each_shell_has_a_script_that_asks_raftkv(shell: str) -> None:
     assert f"completion {shell}" in CliRunner().invoke(main, ["completion", "--help"]).stdout
 
 
-def test_bash_completes_by_the_script(tmp_path: Path) -> None:
+def test_bash_completion_script_completes_subcommand(tmp_path: Path) -> None:
     command = tmp_path / "raftkv"
     command.write_text(f'#!/bin/sh\nexec {sys.executable} -m raftkv "$@"\n')
     command.chmod(0o755)
     script = CliRunner().invoke(main, ["completion", "bash"]).stdout
-    asks = f"COMP_WORDS=(raftkv elec); COMP_CWORD=1; _raftkv_completion {command}; echo ${{COMPREPLY[@]}}"
-    bash = ["bash", "--norc", "-c", f"{script}\n{asks}"]
+    complete = f"COMP_WORDS=(raftkv elec); COMP_CWORD=1; _raftkv_completion {command}; echo ${{COMPREPLY[@]}}"
+    bash = ["bash", "--norc", "-c", f"{script}\n{complete}"]
     assert subprocess.run(bash, capture_output=True, text=True, check=True).stdout == "election\n"
 
 
-def test_a_comparison_is_shown_also_if_the_locale_has_no_such_characters() -> None:
-    shown = subprocess.run(
+def test_compare_prints_utf8_despite_latin1_output_encoding() -> None:
+    result = subprocess.run(
         [sys.executable, "-m", "raftkv", "compare", "killed-leader"],
         env={**os.environ, "PYTHONIOENCODING": "latin-1"},
         capture_output=True,
         check=True,
     )
-    assert "●" in shown.stdout.decode()
+    assert "●" in result.stdout.decode()

@@ -1,4 +1,4 @@
-"""``raftkv local`` starts, introduces, watches and stops real nodes."""
+"""Tests for ``raftkv local``, which starts, monitors and stops real nodes."""
 
 from __future__ import annotations
 
@@ -36,28 +36,29 @@ def alive(pid: int) -> bool:
 @pytest.mark.parametrize(
     "number", spread([signal.SIGINT, signal.SIGTERM, signal.SIGHUP], 3), ids=lambda n: n.name
 )
-def test_it_starts_all_introduces_them_and_stops_all(tmp_path: Path, number: signal.Signals) -> None:
+def test_local_starts_three_nodes_prints_banner_and_stops_them_on_signal(
+    tmp_path: Path, number: signal.Signals
+) -> None:
     with running(tmp_path) as local:
-        told = local.introduction()
-        pids = local.pids(told)
+        banner = local.introduction()
+        pids = local.pids(banner)
         assert list(pids) == ["n1", "n2", "n3"]
         url = f"http://127.0.0.1:{local.first}"
-        assert f"curl -X PUT --data-binary hello {url}/v1/kv/greeting\n" in told
-        program = re.search(r"^  (.+) status --watch ", told, re.M)
+        assert f"curl -X PUT --data-binary hello {url}/v1/kv/greeting\n" in banner
+        program = re.search(r"^  (.+) status --watch ", banner, re.M)
         assert program is not None
         run = [*shlex.split(program[1]), "--version"]
         subprocess.run(run, env={"PATH": os.defpath}, cwd=ROOT, check=True, capture_output=True)
-        assert f"--endpoints {url},http://127.0.0.1:{local.first + 1},http" in told
+        assert f"--endpoints {url},http://127.0.0.1:{local.first + 1},http" in banner
         assert re.search(
-            rf"^n1 +\w+ +{url} +{local.first + 1_000} +{pids['n1']} +raftkv-data/n1 ", told, re.M
+            rf"^n1 +\w+ +{url} +{local.first + 1_000} +{pids['n1']} +raftkv-data/n1 ", banner, re.M
         )
-        (leader,) = re.findall(r"^(n\d) +leader ", told, re.M)
-        assert f"kill -9 {pids[leader]} " in told
+        (leader,) = re.findall(r"^(n\d) +leader ", banner, re.M)
+        assert f"kill -9 {pids[leader]} " in banner
         dashboard_port = local.first + (2 if leader == "n2" else 1)
-        assert f"Dashboard: http://127.0.0.1:{dashboard_port}/ui\n" in told
-        os.killpg(
-            local.process.pid, number
-        )  # a terminal's Ctrl-C reaches the whole group: the nodes have their own
+        assert f"Dashboard: http://127.0.0.1:{dashboard_port}/ui\n" in banner
+        # Like Ctrl-C, signal the whole process group. The nodes have their own groups.
+        os.killpg(local.process.pid, number)
         assert local.finish() == (0, "stopped; the data is in raftkv-data\n")
         assert not any(map(alive, pids.values()))
     for name in pids:
@@ -66,22 +67,22 @@ def test_it_starts_all_introduces_them_and_stops_all(tmp_path: Path, number: sig
 
 
 @pytest.mark.parametrize("option", ["", *spread(["--secure", "--client-cert-auth"], 2)])
-def test_the_printed_commands_work_as_pasted(tmp_path: Path, option: str) -> None:
+def test_example_commands_in_banner_succeed_in_shell(tmp_path: Path, option: str) -> None:
     def paste(line: str) -> str:
-        patient = os.environ | {"RAFTKV_TIMEOUT": f"{DEADLINE_S:g}s"}
-        return subprocess.check_output(line, shell=True, cwd=tmp_path, env=patient, text=True)
+        environment = os.environ | {"RAFTKV_TIMEOUT": f"{DEADLINE_S:g}s"}
+        return subprocess.check_output(line, shell=True, cwd=tmp_path, env=environment, text=True)
 
     options = ("--nodes", "1", *option.split())
     with running(tmp_path, *options, RAFTKV_REQUEST_TIMEOUT="60s") as local:
-        told = local.introduction()
-        put, get = re.findall(r"^  (curl .*)", told, re.MULTILINE)
+        banner = local.introduction()
+        put, get = re.findall(r"^  (curl .*)", banner, re.MULTILINE)
         paste(f"{put} -sS -f")
         assert paste(f"{get} -sS -f") == "hello"
-        answer = paste(re.sub(r" --(cert|key) \S+", "", get))
-        assert ("requires a client certificate" in answer) is (option == "--client-cert-auth")
-        (status,) = re.findall(r"^  (.* status --watch.*)", told, re.MULTILINE)
+        response = paste(re.sub(r" --(cert|key) \S+", "", get))
+        assert ("requires a client certificate" in response) is (option == "--client-cert-auth")
+        (status,) = re.findall(r"^  (.* status --watch.*)", banner, re.MULTILINE)
         assert "leader" in paste(status.replace(" --watch", ""))
-        exports = re.findall(r"^  (export .*)", told, re.MULTILINE)
+        exports = re.findall(r"^  (export .*)", banner, re.MULTILINE)
         assert paste("; ".join([*exports, f"{sys.executable} -m raftkv get greeting"])) == "hello"
     if option:
         result = CliRunner().invoke(main, ["local", "--nodes", "1", "--data-dir", f"{tmp_path}/raftkv-data"])
@@ -90,7 +91,7 @@ def test_the_printed_commands_work_as_pasted(tmp_path: Path, option: str) -> Non
         assert exports == [f"export RAFTKV_ENDPOINTS=http://127.0.0.1:{local.first}"]
 
 
-def test_a_death_is_reported_with_the_way_back_and_not_repaired(tmp_path: Path) -> None:
+def test_killed_node_is_reported_with_usable_restart_command(tmp_path: Path) -> None:
     with running(tmp_path) as local:
         pids = local.pids(local.introduction())
         os.kill(pids["n2"], signal.SIGKILL)
@@ -116,10 +117,10 @@ def test_a_death_is_reported_with_the_way_back_and_not_repaired(tmp_path: Path) 
         assert "all nodes that this command started have stopped" in rest
 
 
-def test_no_restart_is_advised_for_a_node_that_has_lost_its_data(tmp_path: Path) -> None:
+def test_restart_is_not_suggested_for_node_that_lost_its_data(tmp_path: Path) -> None:
     with running(tmp_path) as local:
         pids = local.pids(local.introduction())
-        [directory] = (each for each in tmp_path.rglob("n2") if each.is_dir())
+        [directory] = (path for path in tmp_path.rglob("n2") if path.is_dir())
         directory.rename(tmp_path / "moved")
         assert "ended with exit code 65" in local.stderr.readline()
         os.kill(pids["n1"], signal.SIGKILL)
@@ -129,7 +130,7 @@ def test_no_restart_is_advised_for_a_node_that_has_lost_its_data(tmp_path: Path)
         assert "--id n2" not in rest
 
 
-def test_a_node_that_cannot_start_ends_it_with_the_reason(tmp_path: Path) -> None:
+def test_local_exits_1_with_reason_if_node_fails_to_start(tmp_path: Path) -> None:
     fail = "echo the disk is full: free some space; exit 74"
     with running(tmp_path, NODE_SCRIPT=f'case "$*" in *"--id n2"*) {fail};; esac; exec sleep 3600') as local:
         code, stderr = local.finish()
@@ -140,16 +141,16 @@ def test_a_node_that_cannot_start_ends_it_with_the_reason(tmp_path: Path) -> Non
         assert local.stdout.read() == ""
 
 
-def test_no_leader_in_time_ends_it(tmp_path: Path) -> None:
+def test_local_exits_1_if_no_leader_is_elected_in_time(tmp_path: Path) -> None:
     with running(tmp_path, START_S="0.1", NODE_SCRIPT="exec sleep 3600") as local:
         code, stderr = local.finish()
         assert code == 1
         assert "no leader after" in stderr
 
 
-def test_a_second_signal_kills_what_does_not_stop(tmp_path: Path) -> None:
-    deaf = "trap 'touch told' TERM; touch runs; while :; do sleep 0.02; done"
-    with running(tmp_path, "--nodes", "1", NODE_SCRIPT=deaf) as local:
+def test_second_sigint_kills_node_that_ignores_sigterm(tmp_path: Path) -> None:
+    script = "trap 'touch told' TERM; touch runs; while :; do sleep 0.02; done"
+    with running(tmp_path, "--nodes", "1", NODE_SCRIPT=script) as local:
         block_until((tmp_path / "runs").exists, "the start of the node")
         local.process.send_signal(signal.SIGINT)
         block_until((tmp_path / "told").exists, "the node's SIGTERM")
@@ -161,8 +162,10 @@ def test_a_second_signal_kills_what_does_not_stop(tmp_path: Path) -> None:
         assert (code, stderr.splitlines()[0]) == (0, "killed, because they did not stop in time: n1")
 
 
-def test_a_signal_that_comes_twice_at_once_kills_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """``timeout 30 raftkv local`` sends it to the process, and to the process group."""
+def test_repeated_signal_within_debounce_interval_does_not_force_shutdown(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """``timeout 30 raftkv local`` signals both the process and its process group."""
     monkeypatch.setattr("raftkv.cli.node.local.SIGNAL_DEBOUNCE_S", DEADLINE_S)
     with _handle_stop_signals() as (stopping, hurry):
         assert not stopping.is_set()
@@ -176,7 +179,7 @@ def test_a_signal_that_comes_twice_at_once_kills_nothing(monkeypatch: pytest.Mon
 
 
 @pytest.mark.deep
-def test_logs_on_stderr_have_the_nodes_name(tmp_path: Path) -> None:
+def test_logs_option_prints_node_logs_on_stderr_with_name_prefix(tmp_path: Path) -> None:
     with running(tmp_path, "--logs", "--data-dir", "d") as local:
         local.introduction()
         local.process.send_signal(signal.SIGTERM)
@@ -186,7 +189,7 @@ def test_logs_on_stderr_have_the_nodes_name(tmp_path: Path) -> None:
         assert not list(tmp_path.glob("d/*.log"))
 
 
-def test_a_second_start_on_a_directory_in_use_changes_nothing(tmp_path: Path) -> None:
+def test_second_instance_on_same_data_directory_exits_1_and_adds_no_files(tmp_path: Path) -> None:
     pid_file = tmp_path / "d" / "n1.pid"
     with running(tmp_path, "--nodes", "1", "--data-dir", "d") as local:
         pid = local.pids(local.introduction())["n1"]
@@ -198,7 +201,7 @@ def test_a_second_start_on_a_directory_in_use_changes_nothing(tmp_path: Path) ->
         assert (result.exit_code, f"in use by process {pid};" in result.stderr) == (1, True)
 
 
-def test_a_port_in_use_is_named(tmp_path: Path) -> None:
+def test_local_exits_1_and_lists_ports_in_use(tmp_path: Path) -> None:
     first = reserve_ports(3)[0]
     with socket.create_server(("127.0.0.1", first + 1)), socket.create_server(("127.0.0.1", first + 2)):
         result = CliRunner().invoke(main, ["local", "--port", str(first), "--data-dir", f"{tmp_path}/data"])

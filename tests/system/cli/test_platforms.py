@@ -1,4 +1,4 @@
-"""On a Python like that of Windows, the client's commands work, and the others say that they need Unix.
+"""Tests for the CLI on a Windows-like Python, and without the CRC32C extension.
 
 The commands run in one process, from which the modules, functions and signals of Unix are removed.
 """
@@ -63,10 +63,10 @@ NEED_UNIX = (
 
 
 def run(setup: str, lines: Iterable[str], directory: Path, url: str = "") -> dict[str, tuple[int, str]]:
-    """The exit code and the output of each command line."""
+    """Run each command line, and return its exit code and output."""
     (directory / "txn.json").write_text('{"then": [{"get": {"key": "k"}}]}')
     (directory / "batch.json").write_text('{"ops": [{"get": {"key": "k"}}]}')
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", f"{setup}\n{RUN}", *lines],
         env=variables(url),
         cwd=directory,
@@ -74,24 +74,24 @@ def run(setup: str, lines: Iterable[str], directory: Path, url: str = "") -> dic
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
-    return {line: (code, output) for line, (code, output) in json.loads(done.stdout).items()}
+    assert result.returncode == 0, result.stderr
+    return {line: (code, output) for line, (code, output) in json.loads(result.stdout).items()}
 
 
 def failures(results: dict[str, tuple[int, str]]) -> dict[str, str]:
     return {line: output for line, (code, output) in results.items() if code}
 
 
-def test_every_command_has_its_help(tmp_path: Path) -> None:
+def test_help_of_every_command_succeeds_without_unix_apis(tmp_path: Path) -> None:
     lines = [f"{context.command_path.removeprefix('raftkv')} --help" for context in ALL]
     assert failures(run(WITHOUT_UNIX, lines, tmp_path)) == {}
 
 
-def test_the_commands_of_a_client_work(node: RestNode, tmp_path: Path) -> None:
+def test_client_commands_succeed_without_unix_apis(node: RestNode, tmp_path: Path) -> None:
     assert failures(run(WITHOUT_UNIX, CLIENT_COMMANDS, tmp_path, node.url)) == {}
 
 
-def test_the_commands_of_an_operator_work(
+def test_admin_commands_succeed_without_unix_apis(
     node: RestNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.service.status_report = report("n1", "leader", 3, "n1")
@@ -102,18 +102,18 @@ def test_the_commands_of_an_operator_work(
     assert failures(run(WITHOUT_UNIX, lines, tmp_path, node.url)) == {}
 
 
-def test_the_other_commands_say_what_they_need(tmp_path: Path) -> None:
+def test_unix_only_commands_report_that_linux_or_macos_is_required(tmp_path: Path) -> None:
     for line, (code, output) in run(WITHOUT_UNIX, NEED_UNIX, tmp_path).items():
         assert (code, output.count("\n"), "needs Linux or macOS" in output) == (1, 1, True), (line, output)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["batch.json", "txn.json"]
 
 
-def test_backups_need_neither_unix_nor_a_compiled_checksum(thread: LoopThread, tmp_path: Path) -> None:
+def test_backup_succeeds_without_unix_apis_and_crc32c_extension(thread: LoopThread, tmp_path: Path) -> None:
     with closing(Groups(thread, None)) as groups:
         lines = ("put k v", "backup all.snap", "snapshot verify all.snap")
         assert failures(run(WITHOUT_UNIX + WITHOUT_COMPILED_CRC, lines, tmp_path, groups.home.url)) == {}
 
 
-def test_a_node_says_how_to_get_a_compiled_checksum(tmp_path: Path) -> None:
+def test_serve_exits_1_without_crc32c_extension(tmp_path: Path) -> None:
     code, output = run(WITHOUT_COMPILED_CRC, [SERVE], tmp_path)[SERVE]
     assert (code, "needs the C extension of google-crc32c" in output) == (1, True)

@@ -1,4 +1,4 @@
-"""The progress bar on a terminal, which a thread draws."""
+"""Tests for the terminal progress bar, which is drawn by a thread."""
 
 import io
 import sys
@@ -9,7 +9,9 @@ from raftkv.cli.progress import show_progress_bar
 
 
 @pytest.mark.parametrize(("total", "shown"), [(3_000, "3,000 of 3,000 keys"), (None, "3,000 keys")])
-def test_people_see_how_far_it_is(total: int | None, shown: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_bar_shows_count_and_total_if_known(
+    total: int | None, shown: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setattr(sys, "stderr", io.StringIO())
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)

@@ -1,4 +1,4 @@
-"""``raftkv queue work``, with real commands."""
+"""Tests for ``raftkv queue work`` with real commands."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def broken(tmp_path: Path) -> Path:
     return script
 
 
-def test_queues_take_turns_until_the_worker_ends(
+def test_worker_alternates_queues_and_exits_at_max_jobs_or_when_empty(
     node: RestNode, client: Client, capfd: pytest.CaptureFixture[str]
 ) -> None:
     client.queue("mail").put_many(["a", "b", "c"])
@@ -45,7 +45,7 @@ def test_queues_take_turns_until_the_worker_ends(
 
 
 @pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="the system has no files in memory")
-def test_a_worker_needs_no_writable_directory(
+def test_worker_needs_no_writable_temporary_directory(
     node: RestNode, client: Client, capfd: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     client.queue("mail").put("hello")
@@ -55,20 +55,20 @@ def test_a_worker_needs_no_writable_directory(
     assert capfd.readouterr().out == "hello"
 
 
-def test_only_a_command_that_was_started_uses_an_attempt(
-    node: RestNode, client: Client, broken: Path
-) -> None:
+def test_job_attempt_is_consumed_only_if_command_starts(node: RestNode, client: Client, broken: Path) -> None:
     queue = client.queue("mail")
     queue.put("hello")
     result = run(node, *WORK, "--until-empty", "--", str(broken))
     assert result.exit_code == 1
     assert f"can't start {broken}: no such file or directory" in result.stderr
-    assert [(each.state, each.attempts) for each in queue.jobs()] == [("waiting", 0)]
+    assert [(job.state, job.attempts) for job in queue.jobs()] == [("waiting", 0)]
     assert run(node, *WORK, "--until-empty", "--", "sh", "-c", "exit 127").exit_code == 0
-    assert [each.error for each in queue.dead_letters()] == ["exit code 127"]
+    assert [job.error for job in queue.dead_letters()] == ["exit code 127"]
 
 
-def test_a_worker_goes_on_when_its_command_is_repaired(node: RestNode, client: Client, broken: Path) -> None:
+def test_worker_runs_requeued_job_once_command_can_start(
+    node: RestNode, client: Client, broken: Path
+) -> None:
     client.queue("mail").put("hello\n")
     with started(node, *WORK, "--", str(broken)) as worker:
         assert any(b"returns to the queue: can't start" in line for line in worker.stderr)
@@ -78,7 +78,7 @@ def test_a_worker_goes_on_when_its_command_is_repaired(node: RestNode, client: C
         assert worker.wait(DEADLINE_S) == 0
 
 
-def test_worker_hints_at_similar_queue(node: RestNode) -> None:
+def test_worker_suggests_queue_with_similar_name(node: RestNode) -> None:
     with Client(node.url, learn=False) as client:
         client.queue("django.mail").put("x")
     with started(node, *WORK, "--until-empty", "--", "true") as worker:

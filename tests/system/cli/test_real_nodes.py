@@ -1,4 +1,4 @@
-"""curl, the client and the command line on real nodes. ``unit/cli/test_interfaces`` has all features.
+"""Tests for curl, the client and the CLI on real nodes. See ``unit/cli/test_interfaces`` for all features.
 
 A busy machine can cause an election at any time. So tests that need no peers use a cluster of one node.
 """
@@ -42,7 +42,7 @@ def client(single: LocalCluster) -> Iterator[Client]:
 
 
 def curl(line: str, write_out: str = "%{http_code}") -> tuple[str, str]:
-    """What ``write_out`` asks for, and the body."""
+    """Run curl, and return its ``--write-out`` text and the response body."""
     command = ["curl", "-sS", "-g", "--write-out", f"\n{write_out}", *shlex.split(line)]
     body, _, written = subprocess.check_output(command, text=True, errors="replace").rpartition("\n")
     return written, body
@@ -61,8 +61,8 @@ def document(endpoints: str, line: str) -> Any:
 # -- curl ----------------------------------------------------------------------------------------------------
 
 
-def test_curl_writes_and_reads_a_key(url: str) -> None:
-    """The content type that curl sends by default counts as none."""
+def test_curl_can_put_get_conditionally_update_and_delete_key(url: str) -> None:
+    """curl's default content type is ignored."""
     key = f"{url}/v1/kv/curl"
     status, body = curl(f"-X PUT -d v {key}")
     assert status == "201"
@@ -77,7 +77,7 @@ def test_curl_writes_and_reads_a_key(url: str) -> None:
     assert curl(key, "%{http_code} %{content_type}")[0] == "404 application/problem+json"
 
 
-def test_curl_sends_documents_without_their_content_type(url: str) -> None:
+def test_json_bodies_are_accepted_with_default_curl_content_type(url: str) -> None:
     for path, body, status in (
         ("txn", '{"then": [{"increment": {"key": "n"}}]}', "200"),
         ("batch", '{"ops": [{"increment": {"key": "n"}}]}', "200"),
@@ -90,7 +90,7 @@ def test_curl_sends_documents_without_their_content_type(url: str) -> None:
         assert curl(f"{url}/v1/{path} -d '{body}'")[0] == status, path
 
 
-def test_curl_follows_a_watch(url: str, client: Client) -> None:
+def test_curl_receives_put_and_delete_events_from_watch(url: str, client: Client) -> None:
     revision = client.put("watched", "v").revision
     command = ["curl", "-sSN", f"{url}/v1/watch?key=watched&from={revision}"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
@@ -105,7 +105,7 @@ def test_curl_follows_a_watch(url: str, client: Client) -> None:
 # -- one node ------------------------------------------------------------------------------------------------
 
 
-def test_any_key_arrives_unchanged(url: str) -> None:
+def test_cli_puts_and_gets_keys_with_special_characters(url: str) -> None:
     before = int(output(url, "list --count"))
     for key in KEYS:
         assert run_at(url, "put", key, "-", stdin=key.encode(errors="surrogateescape")).exit_code == 0
@@ -114,7 +114,9 @@ def test_any_key_arrives_unchanged(url: str) -> None:
     assert len(output(url, "list --keys-only").splitlines()) == before + len(KEYS)
 
 
-def test_the_default_limits(url: str, client: Client, tmp_path: Path) -> None:
+def test_requests_over_default_limits_are_rejected_via_client_cli_and_curl(
+    url: str, client: Client, tmp_path: Path
+) -> None:
     longest = "k" * 4096
     largest = bytes(1 << 20)
     assert client.put(longest, largest).created
@@ -136,7 +138,7 @@ def test_the_default_limits(url: str, client: Client, tmp_path: Path) -> None:
     client.delete(longest)
 
 
-def test_a_learner_is_added_moved_and_removed(
+def test_client_and_cli_add_move_and_remove_learner(
     url: str, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The learner never runs, so it can't be promoted."""
@@ -152,16 +154,18 @@ def test_a_learner_is_added_moved_and_removed(
     assert len(document(url, "members")["members"]) == 1
 
 
-def test_snapshots_and_logs(single: LocalCluster, url: str, client: Client, tmp_path: Path) -> None:
+def test_backup_snapshot_and_wal_commands_succeed_on_running_node(
+    single: LocalCluster, url: str, client: Client, tmp_path: Path
+) -> None:
     file = tmp_path / "backup"
-    own = single.nodes[0].data_dir
+    data_dir = single.nodes[0].data_dir
     assert b"".join(client.backup())
     output(url, f"backup {file}")
     assert "intact" in output(url, f"snapshot verify {file}")
     output(url, f"restore {file} --data-dir {tmp_path}/n1 --id n1 --cluster n1=127.0.0.1:1")
     assert "its node has not joined a cluster yet" in output(url, f"wal verify {tmp_path}/n1", code=1)
-    output(url, f"wal verify {own}")
-    output(url, f"wal dump {own}")
+    output(url, f"wal verify {data_dir}")
+    output(url, f"wal dump {data_dir}")
     assert client.take_snapshot().index > 0
     assert document(url, "snapshot take")["bytes"] > 0
 
@@ -169,7 +173,7 @@ def test_snapshots_and_logs(single: LocalCluster, url: str, client: Client, tmp_
 # -- three nodes ---------------------------------------------------------------------------------------------
 
 
-def test_a_cluster_that_loses_its_leader_and_then_its_majority() -> None:
+def test_cluster_survives_leader_loss_and_serves_only_stale_reads_without_quorum() -> None:
     with LocalCluster(3, options=PATIENT) as cluster, cluster.client(timeout=DEADLINE_S) as client:
         endpoints = cluster.endpoints
 

@@ -1,4 +1,4 @@
-"""``raftkv serve`` told to stop before the server has handlers of its own: it imports, or reads its log."""
+"""Tests for stop signals that reach ``raftkv serve`` before the server installs its handlers."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ ARGUMENTS = ["serve", "--id", "n1", "--data-dir", "nowhere", "--cluster", "n1=12
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_it_ends_with_0(monkeypatch: pytest.MonkeyPatch, number: signal.Signals) -> None:
-    def read_its_log(config: Any) -> None:
+def test_serve_exits_0_on_signal_during_startup_and_restores_handler(
+    monkeypatch: pytest.MonkeyPatch, number: signal.Signals
+) -> None:
+    def send_signal(config: Any) -> None:
         os.kill(os.getpid(), number)
         raise AssertionError("it goes on")
 
@@ -26,26 +28,26 @@ def test_it_ends_with_0(monkeypatch: pytest.MonkeyPatch, number: signal.Signals)
     def not_reached(number: int, frame: Any) -> None:
         reached.append(number)
 
-    kept = signal.signal(number, not_reached)
+    previous_handler = signal.signal(number, not_reached)
     try:
-        monkeypatch.setattr("raftkv.server.process.serve", read_its_log)
+        monkeypatch.setattr("raftkv.server.process.serve", send_signal)
         assert CliRunner().invoke(main, ARGUMENTS).exit_code == 0
         assert signal.getsignal(number) is not_reached, "what was there before is back"
     finally:
-        signal.signal(number, kept)
+        signal.signal(number, previous_handler)
     assert reached == []
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_a_signal_that_arrives_in_a_finalizer_counts() -> None:
-    """Python ignores the SystemExit there."""
+def test_signal_received_in_finalizer_causes_exit_at_next_check() -> None:
+    """Python ignores a SystemExit that is raised in a finalizer."""
 
     class Last:
         def __del__(self) -> None:
             signal.raise_signal(signal.SIGTERM)
 
-    with exit_on_stop_signals() as end_if_told:
+    with exit_on_stop_signals() as exit_if_signaled:
         Last()
         with pytest.raises(SystemExit) as caught:
-            end_if_told()
+            exit_if_signaled()
     assert caught.value.code == 0

@@ -1,4 +1,4 @@
-"""``raftkv exec``, and the health checks of ``raftkv service register``."""
+"""Tests for ``raftkv exec``, and for the health checks of ``raftkv service register``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.cli.run_commands import run, says, started
 from tests.support.waiting import DEADLINE_S
 
 
-def test_a_command_gets_the_keys_and_is_restarted(node: RestNode) -> None:
+def test_exec_passes_keys_as_environment_and_restarts_command_on_change(node: RestNode) -> None:
     run(node, "put", "config/db/host", "a b")
     with started(
         node, "exec", "--prefix", "config/", "--", "sh", "-c", 'echo "$DB_HOST $$"; exec sleep 600'
@@ -30,12 +30,12 @@ def test_a_command_gets_the_keys_and_is_restarted(node: RestNode) -> None:
         assert process.wait(DEADLINE_S) == 143
 
 
-def test_exec_returns_the_exit_code(node: RestNode) -> None:
+def test_exec_returns_exit_code_of_command(node: RestNode) -> None:
     run(node, "put", "config/code", "7")
     assert run(node, "exec", "--prefix", "config/", "--", "sh", "-c", "exit $CODE").exit_code == 7
 
 
-def test_a_command_that_has_reloaded_on_sighup_is_still_restarted(node: RestNode) -> None:
+def test_exec_still_restarts_command_on_change_after_forwarding_sighup(node: RestNode) -> None:
     script = 'trap "echo reloaded" HUP; echo "is $A"; while :; do sleep 0.05; done'
     with started(node, "exec", "--prefix", "config/", "--", "sh", "-c", script) as process:
         assert says(process).strip() == b"is"
@@ -45,7 +45,7 @@ def test_a_command_that_has_reloaded_on_sighup_is_still_restarted(node: RestNode
         assert says(process).strip() == b"is new"
 
 
-def test_exec_refuses_more_than_a_program_can_get(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exec_rejects_environment_over_size_limit(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
     run(node, "put", "config/a", "x" * 100)
     monkeypatch.setattr(os, "sysconf", lambda name: 200)
     assert "over the limit of 100 bytes" in run(node, "exec", "--prefix", "config/", "--", "true").stderr
@@ -63,10 +63,10 @@ def test_exec_refuses_more_than_a_program_can_get(node: RestNode, monkeypatch: p
         ("command", "false", False),
     ],
 )
-def test_a_health_check_decides_whether_an_instance_is_listed(
+def test_instance_is_registered_only_if_health_check_passes(
     node: RestNode, kind: str, target: str, passes: bool
 ) -> None:
-    """The interval is also the limit of each check, so only the first one is made here."""
+    """The interval is also each check's timeout, so only the first check runs here."""
     check = f"--check-{kind}", target.format(url=node.url, port=node.port), "--check-interval", "1h"
     with started(node, "service", "register", "web", "host:80", "--ttl", "1h", *check) as process:
         assert (b"check passes" if passes else b"check fails") in process.stderr.readline()

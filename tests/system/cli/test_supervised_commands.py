@@ -1,6 +1,6 @@
-"""Exit codes, variables and signals of real commands under ``lock``, ``election``, ``service`` and ``cron``.
+"""Tests for real commands run by ``lock``, ``election``, ``service`` and ``cron``.
 
-No lease of a command can run out here. What happens when one does is tested in ``unit/cli``.
+They cover exit codes, environment variables and signals. Lease expiry is tested in ``unit/cli``.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ REGISTER = ("service", "register", "web", "h:80", "--ttl", "1h", "--")
         (["/"], 126, "Error: /: permission denied\n"),
     ],
 )
-def test_how_the_command_ends_is_said(
+def test_command_exit_code_is_propagated_and_lock_or_registration_is_released(
     node: RestNode, command: list[str], code: int, said: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     for holder, queue in ((LOCK, JOB), (REGISTER, WEB)):
@@ -42,20 +42,24 @@ def test_how_the_command_ends_is_said(
         assert leases_in(node, queue) == []
 
 
-def test_the_environment_of_the_command(node: RestNode, capfd: pytest.CaptureFixture[str]) -> None:
+def test_lock_command_gets_fencing_token_lease_and_inherited_environment(
+    node: RestNode, capfd: pytest.CaptureFixture[str]
+) -> None:
     assert run(node, *LOCK, "env").exit_code == 0
     expected = {"RAFTKV_FENCING_TOKEN=1", "RAFTKV_HELD_LEASE=1", f"PATH={os.environ['PATH']}"}
     assert expected <= set(capfd.readouterr().out.splitlines())
 
 
-def test_what_the_command_puts_stays_when_the_lock_is_released(node: RestNode) -> None:
-    """Its variables must not be taken for options of commands that it runs itself."""
+def test_put_run_under_lock_is_not_attached_to_lock_lease(node: RestNode) -> None:
+    """Nested raftkv commands must not mistake the lock's environment variables for options."""
     assert run(node, *LOCK, sys.executable, "-m", "raftkv", "put", "k", "v").exit_code == 0
     assert node.store.get(b"k").lease == 0
 
 
 @pytest.mark.parametrize("holder", [LOCK, CAMPAIGN, REGISTER], ids=lambda holder: holder[0])
-def test_sigterm_is_passed_on_and_ends_the_lease(node: RestNode, holder: tuple[str, ...]) -> None:
+def test_sigterm_is_forwarded_to_command_and_lease_is_revoked(
+    node: RestNode, holder: tuple[str, ...]
+) -> None:
     script = "trap 'echo told; exit 7' TERM; echo runs; while :; do sleep 0.02; done"
     with started(node, *holder, "sh", "-c", script) as process:
         assert says(process) == b"runs\n"
@@ -66,7 +70,9 @@ def test_sigterm_is_passed_on_and_ends_the_lease(node: RestNode, holder: tuple[s
 
 
 @pytest.mark.parametrize(("waiter", "queue"), [(LOCK, JOB), (CAMPAIGN, CRON)], ids=["lock", "election"])
-def test_sigterm_ends_the_wait_for_a_lock(node: RestNode, waiter: tuple[str, ...], queue: LockId) -> None:
+def test_sigterm_while_waiting_exits_143_and_leaves_wait_queue(
+    node: RestNode, waiter: tuple[str, ...], queue: LockId
+) -> None:
     node.run(hold(node, queue))
     with started(node, *waiter, "true") as process:
         node.wait(lambda: leases_in(node, queue) == [1, 2])
@@ -76,7 +82,7 @@ def test_sigterm_ends_the_wait_for_a_lock(node: RestNode, waiter: tuple[str, ...
     assert leases_in(node, queue) == [1]
 
 
-def test_a_sidecar_wakes_when_its_lease_is_lost_and_when_it_is_stopped(node: RestNode) -> None:
+def test_sidecar_reregisters_after_lease_loss_and_deregisters_on_sigterm(node: RestNode) -> None:
     check = "--check-command", "true", "--check-interval", "1h"
     with started(node, "service", "register", "web", "h:80", "--ttl", "3s", *check) as process:
         node.wait(lambda: leases_in(node, WEB) == [1])
@@ -88,7 +94,7 @@ def test_a_sidecar_wakes_when_its_lease_is_lost_and_when_it_is_stopped(node: Res
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_lease_leaves_the_queue_when_its_campaign_is_stopped(node: RestNode, number: int) -> None:
+def test_interrupted_campaign_removes_given_lease_from_wait_queue(node: RestNode, number: int) -> None:
     node.run(hold(node, CRON))
     run(node, "lease", "grant", "1h", "--id", "7")
     with started(node, "election", "campaign", "cron", "--lease", "7") as process:
@@ -98,7 +104,7 @@ def test_a_lease_leaves_the_queue_when_its_campaign_is_stopped(node: RestNode, n
     assert leases_in(node, CRON) == [1]
 
 
-def test_cron_runs_a_command_until_it_is_stopped(node: RestNode, tmp_path: Path) -> None:
+def test_cron_continues_after_failed_run_and_records_run_history(node: RestNode, tmp_path: Path) -> None:
     script = f"echo $RAFTKV_DUE; test -e {tmp_path}/ran && exec sleep 600; touch {tmp_path}/ran; exit 7"
     with started(
         node,
@@ -123,6 +129,6 @@ def test_cron_runs_a_command_until_it_is_stopped(node: RestNode, tmp_path: Path)
     assert dues[0] < dues[1]
     assert dues[0].endswith("+05:30")
     runs = json.loads(run(node, "cron", "job", "--show", "--output", "json").stdout)["runs"]
-    assert [each["due"] for each in runs] == dues[::-1]
+    assert [cron_run["due"] for cron_run in runs] == dues[::-1]
     assert (runs[1]["status"], runs[1]["error"]) == ("failed", "exit code 7")
     assert run(node, "cron", "job", "--show").exit_code == 0

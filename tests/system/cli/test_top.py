@@ -1,4 +1,4 @@
-"""With real nodes, ``top``, ``slow`` and ``status`` find a client that floods a prefix, and a slow disk."""
+"""Tests for diagnosing a hot prefix and a slow disk on real nodes with ``top``, ``slow`` and ``status``."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
         yield planned
 
 
-def test_a_flood_and_a_slow_disk_are_found(cluster: LocalCluster) -> None:
+def test_diagnostic_commands_report_hot_prefix_and_slow_disk(cluster: LocalCluster) -> None:
     stop = Event()
 
     def flood() -> None:
@@ -43,13 +43,13 @@ def test_a_flood_and_a_slow_disk_are_found(cluster: LocalCluster) -> None:
     def document(command: str) -> Any:
         return json.loads(run_at(cluster.endpoints, command, "--output=json").stdout)
 
-    def is_named(name: str) -> bool:
+    def is_reported(name: str) -> bool:
         results = (run_at(cluster.endpoints, command) for command in ("top", "slow", "status"))
-        return all(f"Slow disk on {name}: " in each.stderr for each in results)
+        return all(f"Slow disk on {name}: " in result.stderr for result in results)
 
     def slow_writes() -> list[dict[str, int]]:
         slow = document("slow")["slow"]
-        return [each["phases_ms"] for each in slow if (each["key"] or "").startswith("cache/pages/")]
+        return [request["phases_ms"] for request in slow if (request["key"] or "").startswith("cache/pages/")]
 
     leader = cluster.leader()
     follower = next(node for node in cluster.nodes if node is not leader)
@@ -58,7 +58,7 @@ def test_a_flood_and_a_slow_disk_are_found(cluster: LocalCluster) -> None:
         try:
             for node in (follower, leader):
                 node.data_dir.with_suffix(".slow").touch()
-                block_until(lambda: is_named(node.name))  # noqa: B023 - it is called at once
+                block_until(lambda: is_reported(node.name))  # noqa: B023 - it is called at once
 
             # Now each majority has a slow disk.
             block_until(lambda: any(phases.get("commit", 0) >= 100 for phases in slow_writes()))
@@ -67,20 +67,20 @@ def test_a_flood_and_a_slow_disk_are_found(cluster: LocalCluster) -> None:
         flooding.result()
     assert next(iter(document("top")["prefixes"])) == "cache/pages/"
 
-    # A call of gRPC counts, too, and a node that hangs doesn't spoil the rest.
+    # gRPC calls are counted too, and a hung node doesn't hide the other nodes' results.
     etcd = Grpc(leader.port)
     etcd.metadata["x-forwarded-for"] = "10.0.0.7"
 
     def is_counted() -> bool:
         for _ in range(20):
             etcd("Range", key=b"etcd/k", serializable=True)
-        found = json.loads(run_at(leader.url, "top", "--output=json").stdout)
-        return "etcd/" in found["prefixes"] and "10.0.0.7" in found["clients"]
+        top = json.loads(run_at(leader.url, "top", "--output=json").stdout)
+        return "etcd/" in top["prefixes"] and "10.0.0.7" in top["clients"]
 
     with etcd.channel:
         block_until(is_counted)
     follower.pause()
-    shown = run_at(leader.url, "top", f"--timeout={DEADLINE_S}")
+    result = run_at(leader.url, "top", f"--timeout={DEADLINE_S}")
     follower.resume()
-    assert f"The requests of {follower.name} are missing" in shown.stderr
-    assert "etcd/" in shown.stdout
+    assert f"The requests of {follower.name} are missing" in result.stderr
+    assert "etcd/" in result.stdout

@@ -1,4 +1,4 @@
-"""Clients on real sockets, whose time limits are so long that load can only make a test slower."""
+"""Fixtures for clients on real sockets, with timeouts so long that load can only slow a test down."""
 
 from __future__ import annotations
 

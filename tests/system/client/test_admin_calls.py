@@ -1,4 +1,4 @@
-"""The calls for accounts, shards, single nodes, queues and snapshots, on a node's real REST server."""
+"""Tests for the client's account, shard, node, election and snapshot calls on a real REST server."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def client(groups: Groups) -> Iterator[Client]:
         yield client
 
 
-def test_users_roles_and_tokens(client: Client) -> None:
+def test_client_creates_reads_and_deletes_users_roles_and_tokens(client: Client) -> None:
     permissions = (
         Permission(("read",), key="\udcff"),
         Permission(("read", "write"), prefix="app/"),
@@ -44,15 +44,15 @@ def test_users_roles_and_tokens(client: Client) -> None:
     token = client.tokens.create("shop", ttl=60, description="for a test")
     assert token.token is not None
     assert token.token not in repr(token)
-    assert [(each.id, each.token) for each in client.tokens.list()] == [(token.id, None)]
+    assert [(listed.id, listed.token) for listed in client.tokens.list()] == [(token.id, None)]
     assert [client.tokens.delete(token.id).deleted for _ in range(2)] == [1, 0]
     assert (client.users.delete("shop").deleted, client.roles.delete("app").deleted) == (1, 1)
-    assert "shop" not in [each.name for each in client.users.list()]
+    assert "shop" not in [listed.name for listed in client.users.list()]
     with pytest.raises(NotFound):
         client.users.get("shop")
 
 
-def test_moves_are_planned_and_aborted(client: Client, groups: Groups) -> None:
+def test_client_previews_rebalance_and_starts_and_aborts_shard_move(client: Client, groups: Groups) -> None:
     table = client.shards.table()
     assert [(group.name, group.shards) for group in table.groups] == [("g1", 256), ("g2", 0)]
     assert (table.endpoint, table.cluster_id) == (groups.home.url, table.group("g1").cluster_id)
@@ -62,18 +62,20 @@ def test_moves_are_planned_and_aborted(client: Client, groups: Groups) -> None:
     assert client.shards.abort(7).shards[7].target is None
 
 
-def test_a_probe_is_one_attempt_at_one_node(client: Client, groups: Groups) -> None:
+def test_node_status_and_health_probes_return_failures_instead_of_raising(
+    client: Client, groups: Groups
+) -> None:
     url = groups.home.url
     assert client.nodes.status(url).report is not None
     assert client.nodes.status(DEAD_URL).reason == "connection refused"
-    with Client(url, timeout=DEADLINE_S) as stranger:
-        assert isinstance(stranger.nodes.status(url).rejection, Unauthenticated)
+    with Client(url, timeout=DEADLINE_S) as anonymous:
+        assert isinstance(anonymous.nodes.status(url).rejection, Unauthenticated)
     groups.home.service.barrier_error = NoQuorum("no leader")
     assert client.nodes.health(url).ok
     assert client.nodes.health(url, ready=True).reason == "no quorum"
 
 
-def test_an_election_step_by_step(client: Client) -> None:
+def test_election_has_single_holder_and_only_holder_can_proclaim(client: Client) -> None:
     first, second = (client.grant(60, key="cron").lease for _ in range(2))
     leader = client.elections.acquire("cron", first, value="a")
     with pytest.raises(LockHeld):
@@ -86,15 +88,17 @@ def test_an_election_step_by_step(client: Client) -> None:
     assert client.locks.acquire("cron", second) == client.lock_info("cron").holder
 
 
-def test_results_keep_the_document_of_the_node(client: Client) -> None:
-    done = client.commit(b'{"then": [{"put": {"key": "k", "value": "v"}}]}')
-    assert (done.succeeded, done.document["results"][0]["put"]["created"]) == (True, True)
+def test_results_expose_raw_response_document_even_after_pickling(client: Client) -> None:
+    result = client.commit(b'{"then": [{"put": {"key": "k", "value": "v"}}]}')
+    assert (result.succeeded, result.document["results"][0]["put"]["created"]) == (True, True)
     instance = client.add_instance("web", "h:80", id="i1")
-    found = pickle.loads(pickle.dumps(client.instances("web")))
-    assert ([each.lease for each in found], found.document["name"]) == ([instance.lease], "web")
+    instances = pickle.loads(pickle.dumps(client.instances("web")))
+    assert ([listed.lease for listed in instances], instances.document["name"]) == ([instance.lease], "web")
 
 
-def test_a_snapshot_of_another_group_with_the_same_credentials(client: Client, groups: Groups) -> None:
+def test_with_endpoints_reuses_credentials_to_download_other_groups_snapshot(
+    client: Client, groups: Groups
+) -> None:
     with (
         client.with_endpoints(groups.other.url) as other,
         closing(other.snapshots.download()) as download,

@@ -1,4 +1,4 @@
-"""The views, watches and leaders of the blocking client, and its calls that fail."""
+"""Tests for the blocking client's views, watches, leader election and failing calls."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ NOWHERE = "http://127.0.0.1:1"
 TTL_S = 3600
 
 
-def test_a_call_that_gives_up_is_an_outage_whatever_listeners_do(caplog: pytest.LogCaptureFixture) -> None:
+def test_unreachable_cluster_reports_disconnect_once_despite_failing_listener(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level(logging.INFO, "raftkv")
     states: list[ConnectionState] = []
     with Client("http://127.0.0.1:1", timeout=0.05) as client:
@@ -33,10 +35,13 @@ def test_a_call_that_gives_up_is_an_outage_whatever_listeners_do(caplog: pytest.
         with pytest.raises(TypeError, match="coroutine"):
             client.on_state_change(asyncio.sleep)
     assert states == [ConnectionState.DISCONNECTED]
-    assert [each.levelname for each in caplog.records if each.name == "raftkv.client"] == ["WARNING", "ERROR"]
+    assert [record.levelname for record in caplog.records if record.name == "raftkv.client"] == [
+        "WARNING",
+        "ERROR",
+    ]
 
 
-def test_a_blocking_view_starts_when_it_is_read_and_stays_closed(client: Client) -> None:
+def test_view_starts_on_first_read_and_stops_updating_after_close(client: Client) -> None:
     view = client.view("config/")
     client.put("config/colour", "red")
     assert view.value("config/colour") == b"red"
@@ -47,7 +52,9 @@ def test_a_blocking_view_starts_when_it_is_read_and_stays_closed(client: Client)
     assert (view["config/colour"].text, view.is_current) == ("blue", False)
 
 
-def test_callbacks_and_iterators_keep_a_view_alive(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+def test_callback_or_iterator_keeps_view_from_being_garbage_collected(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
     seen: queue.SimpleQueue[list[str]] = queue.SimpleQueue()
 
     @client.view("c/").on_change
@@ -63,7 +70,7 @@ def test_callbacks_and_iterators_keep_a_view_alive(client: Client, caplog: pytes
     assert "ZeroDivisionError" in caplog.text
 
 
-def test_a_view_that_is_dropped_stops(client: Client) -> None:
+def test_unreferenced_view_stops_watching(client: Client) -> None:
     view = client.view("")
     view.start()
     inner = view._inner_without_fork_check
@@ -72,7 +79,7 @@ def test_a_view_that_is_dropped_stops(client: Client) -> None:
     block_until(lambda: not inner._is_following)
 
 
-def test_a_view_that_can_not_start_is_never_empty() -> None:
+def test_view_that_cannot_start_raises_on_every_read() -> None:
     with Client(NOWHERE, timeout=0.05) as client:
         view = client.view("")
         for _ in range(2):
@@ -83,7 +90,7 @@ def test_a_view_that_can_not_start_is_never_empty() -> None:
             view.on_change(asyncio.sleep)
 
 
-def test_a_watch_starts_with_its_block(client: Client) -> None:
+def test_watch_starts_on_entering_with_block_and_ends_on_exit(client: Client) -> None:
     with client.watch("k") as watch:
         revision = client.put("k", "before the first read").revision
         event = watch.poll(DEADLINE_S)
@@ -93,7 +100,7 @@ def test_a_watch_starts_with_its_block(client: Client) -> None:
         watch.poll(DEADLINE_S)
 
 
-def test_a_leader_is_told_to_stop_and_campaigns_again(
+def test_run_as_leader_stops_work_and_campaigns_again_after_lease_loss(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Frequent renewals notice the revocation soon, although the TTL is too long to run out.
@@ -113,7 +120,7 @@ def test_a_leader_is_told_to_stop_and_campaigns_again(
     assert client.leader("boss") is None
 
 
-def test_closing_its_client_stops_a_leader_and_resigns(node: RestNode, client: Client) -> None:
+def test_closing_client_stops_run_as_leader_and_resigns(node: RestNode, client: Client) -> None:
     leading = threading.Event()
 
     def work(leadership: Any, stop: threading.Event) -> None:
@@ -128,18 +135,22 @@ def test_closing_its_client_stops_a_leader_and_resigns(node: RestNode, client: C
         assert other.leader("boss") is None
 
 
-async def test_the_command_line_keeps_waiting_for_results_too(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_raw_batch_waits_for_first_attempt_if_hedged_response_lacks_results(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("raftkv.client.http.attempts._INITIAL_HEDGE_DELAY_S", 0.01)
-    not_kept = Answer({"succeeded": True, "revision": 7, "results": None, "detail": "done at revision 7"})
-    async with Stub([not_kept]) as second:
+    without_results = Answer(
+        {"succeeded": True, "revision": 7, "results": None, "detail": "done at revision 7"}
+    )
+    async with Stub([without_results]) as second:
 
-        async def answer_last(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def respond_last(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await reader.readuntil(b"{}")
             await until(lambda: bool(second.requests))
             writer.write(b'HTTP/1.1 200 OK\r\nRaftkv-Cluster: a\r\nConnection: close\r\n\r\n{"results": []}')
             writer.close()
 
-        async with await asyncio.start_server(answer_last, "127.0.0.1", 0) as first:
+        async with await asyncio.start_server(respond_last, "127.0.0.1", 0) as first:
             endpoints = [f"127.0.0.1:{first.sockets[0].getsockname()[1]}", second.url]
             request = requests.build_txn_or_batch_request("/v1/batch", b"{}", idempotency_key="mine")
             with Client(endpoints, timeout=DEADLINE_S, learn=False) as client:

@@ -1,4 +1,4 @@
-"""Run the examples in docs/guide/clients.md, queues.md and coordination.md."""
+"""Tests that run the examples in docs/guide/clients.md, queues.md and coordination.md."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DOCUMENT = Path(__file__).parents[3] / "docs" / "guide" / "clients.md"
 ENDPOINTS = "http://127.0.0.1:8001,http://127.0.0.1:8002"
 
 
-def test_the_examples_run(
+def test_clients_guide_examples_run_without_error(
     raftkv_cluster: LocalCluster, raftkv_client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -41,17 +41,19 @@ def run_examples(page: str, client: Client) -> None:
         exec(example, {"client": client})
 
 
-def test_the_examples_of_queues_run(raftkv_client: Client) -> None:
+def test_queues_guide_examples_run_without_error(raftkv_client: Client) -> None:
     run_examples("docs/guide/queues.md", raftkv_client)
     assert raftkv_client.get("sent").text == "1"
 
 
-def test_the_examples_of_coordination_run(raftkv_client: Client, capsys: pytest.CaptureFixture[str]) -> None:
+def test_coordination_guide_examples_run_without_error(
+    raftkv_client: Client, capsys: pytest.CaptureFixture[str]
+) -> None:
     run_examples("docs/guide/coordination.md", raftkv_client)
     assert "passed round 3" in capsys.readouterr().out
 
 
-async def test_the_first_worker_prints_what_the_page_says(raftkv_endpoints: str) -> None:
+async def test_first_worker_example_prints_documented_output(raftkv_endpoints: str) -> None:
     queues = pages.section(pages.read("docs/guide/queues.md"), "A first worker")
     program, commands, printed = (pages.blocks(queues, language)[0] for language in ("py", "sh", "text"))
     environment = {**os.environ, "RAFTKV_ENDPOINTS": raftkv_endpoints}

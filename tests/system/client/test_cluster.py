@@ -1,4 +1,4 @@
-"""The clients with real nodes that are killed and paused."""
+"""Tests for the clients and ``LocalCluster`` with real node processes, including kills and pauses."""
 
 from __future__ import annotations
 
@@ -21,15 +21,13 @@ async def leader_of(cluster: LocalCluster, client: AsyncClient) -> NodeProcess:
     return cluster.node(str((await client.cluster())["leader"]))
 
 
-async def test_writes_are_done_once_and_watches_see_each_once_whatever_nodes_do(
+async def test_writes_are_applied_and_watched_exactly_once_across_leader_kill_and_pause(
     raftkv_cluster: LocalCluster, raftkv_endpoints: str
 ) -> None:
-    """Tasks count, while the leader is killed, another is paused, and both come back; a watch, which began
-    at the leader, and a view follow.
-    """
+    """The watch starts at the first leader, so it has to fail over."""
     cluster = raftkv_cluster
     done = [0] * TASKS
-    moved = asyncio.Event()
+    progressed = asyncio.Event()
     stop = asyncio.Event()
     async with asyncio.timeout(DEADLINE_S), AsyncClient(raftkv_endpoints, timeout=DEADLINE_S) as client:
 
@@ -37,31 +35,31 @@ async def test_writes_are_done_once_and_watches_see_each_once_whatever_nodes_do(
             while not stop.is_set():
                 await client.increment("count/n")
                 done[task] += 1
-                moved.set()
+                progressed.set()
 
-        async def grown(by: int) -> None:
-            least = [each + by for each in done]
-            while any(each < wanted for each, wanted in zip(done, least, strict=True)):
-                moved.clear()
-                await moved.wait()
+        async def wait_for_increments(by: int) -> None:
+            targets = [increments + by for increments in done]
+            while any(increments < target for increments, target in zip(done, targets, strict=True)):
+                progressed.clear()
+                await progressed.wait()
 
-        begin = (await client.put("count/n", "0")).revision
+        start_revision = (await client.put("count/n", "0")).revision
         victim = await leader_of(cluster, client)
         async with (
             AsyncClient(victim.url, timeout=DEADLINE_S) as other,
             client.view("count/") as view,
-            other.watch(prefix="count/", from_revision=begin) as watch,
+            other.watch(prefix="count/", from_revision=start_revision) as watch,
         ):
             events: list[Event] = [await anext(aiter(watch))]
             counting = [asyncio.create_task(count(task)) for task in range(TASKS)]
-            await grown(3)
+            await wait_for_increments(3)
             await asyncio.to_thread(victim.kill)
-            await grown(3)
+            await wait_for_increments(3)
             victim.start()
             await asyncio.to_thread(cluster.wait_ready)
             hung = await leader_of(cluster, client)
             hung.pause()
-            await grown(3)
+            await wait_for_increments(3)
             hung.resume()
             await asyncio.to_thread(cluster.wait_ready)
             stop.set()
@@ -77,8 +75,10 @@ async def test_writes_are_done_once_and_watches_see_each_once_whatever_nodes_do(
             assert view["count/n"] == last
 
 
-async def test_the_blocking_client_works_where_a_loop_runs_already(raftkv_endpoints: str) -> None:
-    """As in a notebook, and by several threads."""
+async def test_blocking_client_reads_writes_and_watches_inside_running_event_loop(
+    raftkv_endpoints: str,
+) -> None:
+    """Notebooks use the client this way."""
     with Client(raftkv_endpoints, timeout=DEADLINE_S) as client:
         threads = [threading.Thread(target=client.increment, args=("n",)) for _ in range(TASKS)]
         for thread in threads:
@@ -103,7 +103,7 @@ async def test_the_blocking_client_works_where_a_loop_runs_already(raftkv_endpoi
         client.get("n")
 
 
-def test_a_key_with_a_time_to_live_goes(raftkv_client: Client) -> None:
+def test_key_with_ttl_expires_and_leaves_no_lease(raftkv_client: Client) -> None:
     put = raftkv_client.put("k", "v", ttl=0.5)
     with raftkv_client.watch("k", from_revision=put.revision) as watch:
         assert next(watch).kind == "put"
@@ -111,16 +111,18 @@ def test_a_key_with_a_time_to_live_goes(raftkv_client: Client) -> None:
     assert raftkv_client.leases() == ()
 
 
-def test_a_test_may_leave_many_keys_behind(raftkv_cluster: LocalCluster, raftkv_client: Client) -> None:
+def test_local_cluster_clear_deletes_thousands_of_keys(
+    raftkv_cluster: LocalCluster, raftkv_client: Client
+) -> None:
     raftkv_client.batch([Put(str(number), "") for number in range(3_000)])
     raftkv_cluster.clear()
     assert list(raftkv_client.scan("")) == []
 
 
-def test_nodes_take_no_modules_from_where_they_are_started(
+def test_local_cluster_nodes_do_not_import_from_working_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A program's own ``types.py`` or ``queue.py`` isn't theirs."""
+    """A program's ``types.py`` or ``queue.py`` must not shadow the standard library in the nodes."""
     (tmp_path / "asyncio.py").write_text("raise RuntimeError('this is no module for a node')")
     monkeypatch.chdir(tmp_path)
     with LocalCluster(nodes=1) as cluster, cluster.client(timeout=DEADLINE_S) as client:
@@ -128,8 +130,8 @@ def test_nodes_take_no_modules_from_where_they_are_started(
 
 
 @pytest.mark.parametrize("option", [("--quota-bytes", "20000"), ("--memory-bytes", "1MiB")], ids=" ".join)
-def test_a_failing_job_does_not_block_a_queue_that_has_filled_the_store(option: tuple[str, str]) -> None:
-    """The quota that follows from the memory also counts some bytes for each key."""
+def test_failing_jobs_become_dead_letters_even_when_quota_is_exhausted(option: tuple[str, str]) -> None:
+    """The quota that is derived from the memory limit also counts a per-key overhead."""
     with LocalCluster(nodes=1, options=option) as cluster, cluster.client(timeout=DEADLINE_S) as client:
         queue = client.queue("full", ttl=3600, max_attempts=2)
         count = 0

@@ -1,4 +1,4 @@
-"""How both transports connect: to names with several addresses, and to nodes that shake hands slowly."""
+"""Tests for connection setup in both transports: slow TLS handshakes and multi-address host names."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has se
 
 
 class SlowNode:
-    """A TLS server that accepts connections, but only shakes hands once ``may_shake_hands`` is set."""
+    """A TLS server that accepts connections, but delays handshakes until ``may_shake_hands`` is set."""
 
     def __init__(self) -> None:
         files = node_files()
@@ -88,7 +88,7 @@ async def gives_up(send: Exchange, request: Request, url: str) -> None:
 
 
 @pytest.mark.parametrize("repeatable", [True, False])
-async def test_handshakes_are_limited_and_none_is_wasted(
+async def test_concurrent_handshakes_are_limited_and_late_connections_are_reused(
     send: Exchange, slow: SlowNode, repeatable: bool
 ) -> None:
     request = GET._replace(repeatable=repeatable)
@@ -103,7 +103,7 @@ async def test_handshakes_are_limited_and_none_is_wasted(
     assert (len(slow.accepted), len(slow.secured)) == (MAX_CONCURRENT_CONNECTS, MAX_CONCURRENT_CONNECTS)
 
 
-async def test_a_renewal_does_not_wait_for_the_handshakes_of_others(send: Exchange, slow: SlowNode) -> None:
+async def test_lease_renewal_bypasses_concurrent_handshake_limit(send: Exchange, slow: SlowNode) -> None:
     polls = [
         send(GET._replace(query=(("wait", "5s"),)), slow.url, DEADLINE_S)
         for _ in range(MAX_CONCURRENT_CONNECTS + 1)
@@ -116,10 +116,10 @@ async def test_a_renewal_does_not_wait_for_the_handshakes_of_others(send: Exchan
     await asyncio.gather(waiting, renewal)
 
 
-async def test_an_attempt_that_hangs_ends(
+async def test_hung_handshake_fails_after_connect_timeout(
     send: Exchange, slow: SlowNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise, a machine that has vanished would keep the client from the one that replaces it."""
+    """Otherwise, a vanished machine would prevent the client from reaching its replacement."""
     for transport in (aiohttp_transport, urllib3_transport):
         monkeypatch.setattr(transport, "CONNECT_TIMEOUT_S", SHORT_S)
     with pytest.raises(RequestNotSent, match="no connection in time"):
@@ -127,12 +127,12 @@ async def test_an_attempt_that_hangs_ends(
 
 
 @pytest.mark.parametrize("blocks", [False, True])
-async def test_closing_ends_the_handshakes(slow: SlowNode, blocks: bool) -> None:
+async def test_close_aborts_pending_handshake(slow: SlowNode, blocks: bool) -> None:
     async with kept_open(blocks=blocks) as send:
         while not slow.accepted:
             await gives_up(send, GET, slow.url)
     slow.accepted[0].settimeout(DEADLINE_S)
-    while slow.accepted[0].recv(4096):  # the client's part of the handshake, and then its end
+    while slow.accepted[0].recv(4096):  # the ClientHello, then EOF
         pass
 
 
@@ -148,7 +148,7 @@ def _two_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @on_linux
 @pytest.mark.usefixtures("_two_addresses")
-async def test_an_address_that_drops_packets_is_passed_over(send: Exchange) -> None:
+async def test_next_address_is_used_when_first_drops_packets(send: Exchange) -> None:
     """Linux ignores new connections while the listener's queue is full."""
     async with server(OK) as (url, _):
         port = int(url.rpartition(":")[2])
@@ -159,20 +159,22 @@ async def test_an_address_that_drops_packets_is_passed_over(send: Exchange) -> N
 
 @on_linux
 @pytest.mark.usefixtures("_two_addresses")
-async def test_an_address_whose_node_hangs_does_not_get_all_connections(send: Exchange) -> None:
+async def test_address_of_hung_node_does_not_get_all_connections(send: Exchange) -> None:
     async with server(OK) as (url, _):
         port = int(url.rpartition(":")[2])
         with socket.create_server(("127.0.0.2", port)):
-            both = [
+            tasks = [
                 asyncio.ensure_future(send(GET, f"http://nodes.test:{port}", DEADLINE_S)) for _ in range(2)
             ]
-            ended, _pending = await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
-            assert ended.pop().result()[0] == 200
-        for each in both:
+            done, _pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            assert done.pop().result()[0] == 200
+        for task in tasks:
             with suppress(NoResponse, RequestNotSent):
-                await each
+                await task
 
 
-def test_only_addresses_of_the_preferred_family_take_turns() -> None:
-    turns = ["".join(pending_connections.rotate_addresses("abc", [6, 6, 4], turn)) for turn in range(3)]
-    assert turns == ["abc", "bca", "abc"]
+def test_address_rotation_always_starts_with_preferred_family() -> None:
+    rotations = [
+        "".join(pending_connections.rotate_addresses("abc", [6, 6, 4], attempt)) for attempt in range(3)
+    ]
+    assert rotations == ["abc", "bca", "abc"]

@@ -1,4 +1,4 @@
-"""Copies of a process that Python knows nothing of: forks in C, and instances from a memory snapshot."""
+"""Tests for clients in process clones that skip Python's fork hooks: C forks and memory snapshots."""
 
 from __future__ import annotations
 
@@ -92,14 +92,14 @@ def url() -> Iterator[str]:
 
 
 def run(url: str, program: str) -> None:
-    """It must end with nothing to say."""
+    """Run the program, and assert that it succeeds without output."""
     command = [sys.executable, "-c", f"{BEGINNING}{dedent(program)}\nos._exit(0)", url]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "", ""), done.stderr
+    result = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert (result.returncode, result.stdout, result.stderr) == (0, "", ""), result.stderr
 
 
 @CLIENTS
-def test_workers_of_a_fork_in_c_get_their_own_answers(url: str, kind: str) -> None:
+def test_children_of_c_fork_use_new_connections_and_get_their_own_responses(url: str, kind: str) -> None:
     program = f"""
         call = blocking("{kind}")
         for _ in range(10):
@@ -122,7 +122,7 @@ def test_workers_of_a_fork_in_c_get_their_own_answers(url: str, kind: str) -> No
 
 
 @pytest.mark.parametrize("first_use", ["len(read)", "client.get('other')", "raftkv.Client(URL)"])
-def test_views_go_on_from_the_first_use_after_a_fork_in_c(url: str, first_use: str) -> None:
+def test_views_resume_on_first_use_after_c_fork(url: str, first_use: str) -> None:
     program = f"""
         client, seen = raftkv.Client(URL, timeout=600, learn=False), queue.SimpleQueue()
         read = client.view("config/")
@@ -142,7 +142,7 @@ def test_views_go_on_from_the_first_use_after_a_fork_in_c(url: str, first_use: s
     run(url, program)
 
 
-def test_no_view_stays_frozen_in_a_child_that_had_no_threads_at_first(url: str) -> None:
+def test_views_resume_in_child_that_initially_could_not_start_threads(url: str) -> None:
     program = """
         from raftkv.client.runtime import threads
 
@@ -166,7 +166,7 @@ def test_no_view_stays_frozen_in_a_child_that_had_no_threads_at_first(url: str) 
     run(url, program)
 
 
-def test_threads_of_a_child_may_all_be_the_first_to_use_a_client(url: str) -> None:
+def test_concurrent_first_use_after_c_fork_runs_fork_callback_once(url: str) -> None:
     program = """
         from raftkv.client import forks
 
@@ -193,7 +193,7 @@ def test_threads_of_a_child_may_all_be_the_first_to_use_a_client(url: str) -> No
 
 @CLIENTS
 @pytest.mark.parametrize("earlier", [0, 2, 8])
-def test_no_copy_from_a_snapshot_loses_a_write(url: str, kind: str, earlier: int) -> None:
+def test_writes_from_memory_snapshot_clones_are_all_applied(url: str, kind: str, earlier: int) -> None:
     program = f"""
         call = blocking("{kind}")
         for _ in range({earlier}):
@@ -217,7 +217,7 @@ LATER = "time.time = lambda real=time.time: real() + 10"
 
 @pytest.mark.parametrize("clock", [LATER, ""], ids=["later", "at once"])
 @pytest.mark.parametrize("value", [None, "same"])
-def test_copies_from_a_snapshot_do_not_hold_a_lock_together(url: str, clock: str, value: str | None) -> None:
+def test_memory_snapshot_clones_cannot_both_hold_lock(url: str, clock: str, value: str | None) -> None:
     program = f"""
         from raftkv.client.recipes import spare_leases
 
@@ -246,8 +246,8 @@ def test_copies_from_a_snapshot_do_not_hold_a_lock_together(url: str, clock: str
     run(url, program)
 
 
-def test_copies_from_a_snapshot_take_jobs_with_leases_of_their_own(url: str) -> None:
-    """The client is asynchronous, because unlike a snapshot, a fork doesn't copy the thread of a lease."""
+def test_memory_snapshot_clones_claim_jobs_with_distinct_leases(url: str) -> None:
+    """The client is asynchronous because a fork, unlike a snapshot, doesn't copy the renewal thread."""
     program = f"""
         client = raftkv.AsyncClient(URL, timeout=600, learn=False)
         wait = asyncio.new_event_loop().run_until_complete
@@ -263,7 +263,7 @@ def test_copies_from_a_snapshot_take_jobs_with_leases_of_their_own(url: str) -> 
     run(url, program)
 
 
-def test_workers_that_share_a_registration_get_ids_of_their_own(url: str) -> None:
+def test_children_sharing_registration_register_as_distinct_instances(url: str) -> None:
     program = """
         client = raftkv.Client(URL, timeout=600, learn=False)
         registration = client.register("web", "here:80", ttl=600)

@@ -1,4 +1,4 @@
-"""``AsyncClient`` on asyncio's own event loops, which end while the client lives on."""
+"""Tests for ``AsyncClient`` when a real asyncio event loop shuts down."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.support.waiting import DEADLINE_S
 @pytest.mark.filterwarnings(
     "ignore::ResourceWarning"
 )  # connections of the ended loop, until they are collected
-def test_what_one_event_loop_has_begun_can_be_ended_on_the_next(node: RestNode) -> None:
-    """A client, and what it holds, outlive ``asyncio.run``."""
+def test_lock_view_and_registration_can_be_closed_on_later_event_loop(node: RestNode) -> None:
+    """A client and its resources outlive ``asyncio.run``."""
     client = AsyncClient(node.url, timeout=DEADLINE_S, learn=False)
     lock = client.lock("two loops", ttl=3600)
     view = client.view("two loops/")
@@ -43,8 +43,10 @@ def test_what_one_event_loop_has_begun_can_be_ended_on_the_next(node: RestNode) 
     gc.collect()
 
 
-def test_leaving_a_loop_over_events_prints_nothing(node: RestNode, caplog: pytest.LogCaptureFixture) -> None:
-    """Also if nothing closes the generator before the event loop ends."""
+def test_breaking_out_of_watch_loop_logs_no_asyncio_error(
+    node: RestNode, caplog: pytest.LogCaptureFixture
+) -> None:
+    """This holds even if nothing closes the generator before the event loop shuts down."""
 
     async def main() -> None:
         async with AsyncClient(node.url, timeout=DEADLINE_S, learn=False) as client:

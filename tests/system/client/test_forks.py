@@ -1,4 +1,4 @@
-"""Clients in other processes: before and after a fork, without asyncio, and under gevent."""
+"""Tests for client behavior that needs a separate process: forks, signals, interpreter exit and gevent."""
 
 from __future__ import annotations
 
@@ -52,13 +52,13 @@ def url() -> Iterator[str]:
 
 
 def run(url: str, program: str, beginning: str = BEGINNING) -> None:
-    """It must end by itself, with nothing to say."""
+    """Run the program, and assert that it succeeds without output."""
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", beginning + dedent(program), url]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "", ""), done.stderr
+    result = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert (result.returncode, result.stdout, result.stderr) == (0, "", ""), result.stderr
 
 
-def test_live_settings_follow_their_keys_in_a_child_that_inherits_a_held_lock(url: str) -> None:
+def test_live_settings_update_in_child_forked_during_validation(url: str) -> None:
     run(
         url,
         """
@@ -93,7 +93,7 @@ def test_live_settings_follow_their_keys_in_a_child_that_inherits_a_held_lock(ur
     )
 
 
-def test_a_client_works_in_the_child_and_the_parent_notices_nothing(url: str) -> None:
+def test_child_uses_inherited_client_without_disturbing_parent_watch(url: str) -> None:
     run(
         url,
         """
@@ -115,8 +115,8 @@ def test_a_client_works_in_the_child_and_the_parent_notices_nothing(url: str) ->
     )
 
 
-def test_the_child_has_none_of_the_parents_connections(url: str) -> None:
-    """Else they would stay open after the parent has closed them."""
+def test_child_closes_inherited_connections(url: str) -> None:
+    """Otherwise they would stay open after the parent has closed them."""
     run(
         url,
         """
@@ -140,7 +140,7 @@ def test_the_child_has_none_of_the_parents_connections(url: str) -> None:
     )
 
 
-def test_one_that_was_not_used_yet_has_no_thread_to_lose(url: str) -> None:
+def test_unused_client_has_no_thread_and_child_can_acquire_lock_created_before_fork(url: str) -> None:
     run(
         url,
         """
@@ -160,7 +160,7 @@ def test_one_that_was_not_used_yet_has_no_thread_to_lose(url: str) -> None:
 
 
 @pytest.mark.deep
-def test_other_threads_may_be_in_the_middle_of_calls(url: str) -> None:
+def test_child_can_read_when_forked_during_calls_of_other_threads(url: str) -> None:
     run(
         url,
         """
@@ -183,7 +183,7 @@ def test_other_threads_may_be_in_the_middle_of_calls(url: str) -> None:
     )
 
 
-def test_what_the_parent_has_begun_is_the_parents(url: str) -> None:
+def test_active_lock_lease_and_watch_fail_in_child_and_stay_valid_in_parent(url: str) -> None:
     run(
         url,
         """
@@ -237,7 +237,7 @@ def test_what_the_parent_has_begun_is_the_parents(url: str) -> None:
     )
 
 
-def test_a_view_starts_again_in_the_child(url: str) -> None:
+def test_view_restarts_in_child_and_keeps_stale_items_during_outage(url: str) -> None:
     run(
         url,
         """
@@ -272,7 +272,7 @@ def test_a_view_starts_again_in_the_child(url: str) -> None:
     )
 
 
-def test_an_async_client_goes_on_with_the_next_loop(url: str) -> None:
+def test_async_client_allows_successive_event_loops_but_not_concurrent_loops(url: str) -> None:
     run(
         url,
         """
@@ -307,7 +307,7 @@ def test_an_async_client_goes_on_with_the_next_loop(url: str) -> None:
     )
 
 
-def test_who_waits_in_another_thread_is_told_that_the_client_was_closed(url: str) -> None:
+def test_client_close_raises_in_thread_waiting_on_watch(url: str) -> None:
     run(
         url,
         """
@@ -326,7 +326,7 @@ def test_who_waits_in_another_thread_is_told_that_the_client_was_closed(url: str
     )
 
 
-def test_a_client_that_nobody_has_any_more_ends_its_thread(url: str) -> None:
+def test_garbage_collected_client_leaves_no_threads(url: str) -> None:
     run(
         url,
         """
@@ -347,7 +347,7 @@ def test_a_client_that_nobody_has_any_more_ends_its_thread(url: str) -> None:
     )
 
 
-def test_a_client_needs_neither_asyncio_nor_aiohttp(url: str) -> None:
+def test_blocking_client_imports_neither_asyncio_nor_aiohttp(url: str) -> None:
     program = """
         import sys, raftkv
         client = raftkv.Client(sys.argv[1], timeout=600)
@@ -358,7 +358,7 @@ def test_a_client_needs_neither_asyncio_nor_aiohttp(url: str) -> None:
     run(url, program, beginning="")
 
 
-def test_a_running_callback_finishes_before_python_shuts_down(url: str) -> None:
+def test_running_view_callback_finishes_before_interpreter_exit(url: str) -> None:
     program = """
         import atexit, sys, threading
 
@@ -392,7 +392,7 @@ def test_a_running_callback_finishes_before_python_shuts_down(url: str) -> None:
     run(url, program, beginning="")
 
 
-def test_under_gevent_background_work_ends_before_python_does(url: str) -> None:
+def test_view_stops_at_exit_under_gevent_and_client_stays_usable(url: str) -> None:
     program = """
         from gevent import monkey; monkey.patch_all()
         import atexit, sys
@@ -413,7 +413,7 @@ def test_under_gevent_background_work_ends_before_python_does(url: str) -> None:
     run(url, program, beginning="")
 
 
-def test_under_gevent_a_lease_is_renewed_while_the_program_computes(url: str) -> None:
+def test_lease_is_renewed_under_gevent_while_greenlet_is_cpu_bound(url: str) -> None:
     program = """
         from gevent import monkey; monkey.patch_all()
         import sys, raftkv
@@ -438,7 +438,7 @@ def test_under_gevent_a_lease_is_renewed_while_the_program_computes(url: str) ->
         pytest.param("lambda *_: client.stop()", "gevent.spawn(work).get()", id="stop-greenlet"),
     ],
 )
-def test_under_gevent_sigterm_lets_the_current_job_finish(url: str, handler: str, start: str) -> None:
+def test_sigterm_lets_current_job_finish_under_gevent(url: str, handler: str, start: str) -> None:
     """While all greenlets wait, a handler runs in gevent's event loop, which must not block."""
     program = f"""
         from gevent import monkey; monkey.patch_all()
@@ -465,8 +465,8 @@ def test_under_gevent_sigterm_lets_the_current_job_finish(url: str, handler: str
     run(url, program, beginning="")
 
 
-def test_a_timeout_of_gevent_fails_the_job_and_not_its_worker(url: str) -> None:
-    """It is no ``Exception``."""
+def test_gevent_timeout_fails_job_but_not_worker(url: str) -> None:
+    """``gevent.Timeout`` isn't a subclass of ``Exception``."""
     program = """
         from gevent import monkey; monkey.patch_all()
         import gevent, logging, sys, raftkv
@@ -488,7 +488,7 @@ def test_a_timeout_of_gevent_fails_the_job_and_not_its_worker(url: str) -> None:
     run(url, program, beginning="")
 
 
-def test_gevent_may_patch_a_program_whose_view_has_started(url: str) -> None:
+def test_started_view_keeps_updating_after_late_gevent_patch(url: str) -> None:
     """As gunicorn does with --preload: it imports gevent, then the program, and patches each worker later."""
     program = """
         from gevent import monkey
@@ -506,8 +506,8 @@ def test_gevent_may_patch_a_program_whose_view_has_started(url: str) -> None:
     run(url, program, beginning="")
 
 
-def test_once_a_thread_has_started_an_event_loop_of_gevent_needs_no_import(url: str) -> None:
-    """After a late patch, all threads create their event loops at once."""
+def test_gevent_hub_needs_no_import_after_first_thread_start(url: str) -> None:
+    """After a late patch, all threads create their event loops concurrently."""
     program = """
         from gevent import monkey
         import gevent
@@ -521,8 +521,8 @@ def test_once_a_thread_has_started_an_event_loop_of_gevent_needs_no_import(url: 
     run(url, program, beginning="")
 
 
-def test_a_fork_waits_for_a_callback(url: str) -> None:
-    """Otherwise the child inherits the locks that it holds, such as that of sys.stderr while it logs."""
+def test_fork_waits_for_running_view_callback(url: str) -> None:
+    """Otherwise the child inherits locks that the callback holds, such as the sys.stderr lock."""
     run(
         url,
         """
@@ -548,7 +548,7 @@ def test_a_fork_waits_for_a_callback(url: str) -> None:
     )
 
 
-def test_a_fork_waits_neither_for_idle_threads_nor_for_ever(url: str) -> None:
+def test_fork_ignores_idle_threads_and_limits_wait_for_hung_callback(url: str) -> None:
     run(
         url,
         """
@@ -571,8 +571,8 @@ def test_a_fork_waits_neither_for_idle_threads_nor_for_ever(url: str) -> None:
 
 
 @pytest.mark.parametrize("owner", ["view._inner_without_fork_check", "IdempotencyKeyGenerator()"])
-def test_under_gevent_a_thread_gets_a_lock_while_the_program_computes(url: str, owner: str) -> None:
-    """With a lock of gevent, it would wait until the greenlet that has released it yields."""
+def test_thread_acquires_internal_lock_while_greenlet_is_cpu_bound(url: str, owner: str) -> None:
+    """With a gevent lock, the thread would wait until the releasing greenlet yields."""
     program = f"""
         from gevent import monkey; monkey.patch_all()
         import sys, raftkv
@@ -601,8 +601,8 @@ def test_under_gevent_a_thread_gets_a_lock_while_the_program_computes(url: str, 
     run(url, program, beginning="")
 
 
-def test_under_gevent_a_child_inherits_no_lock_that_a_callback_waits_for(url: str) -> None:
-    """Such as the lock of ``logging``, when gunicorn --preload forks its first worker."""
+def test_lock_that_callback_waits_for_is_free_in_child_under_gevent(url: str) -> None:
+    """An example is the ``logging`` lock when gunicorn --preload forks its first worker."""
     program = """
         from gevent import monkey; monkey.patch_all()
         import os, sys, threading, time, raftkv
@@ -629,7 +629,7 @@ def test_under_gevent_a_child_inherits_no_lock_that_a_callback_waits_for(url: st
     run(url, program, beginning="")
 
 
-def test_a_socket_stays_open_while_a_thread_waits_for_it(url: str) -> None:
+def test_socket_close_is_deferred_while_thread_waits_to_read(url: str) -> None:
     """Otherwise gevent's event loop aborts the process."""
     run(
         url,
@@ -657,7 +657,7 @@ def test_a_socket_stays_open_while_a_thread_waits_for_it(url: str) -> None:
     )
 
 
-def test_a_child_does_not_use_the_spare_lease_of_its_parent(url: str) -> None:
+def test_child_does_not_reuse_spare_lease_of_parent(url: str) -> None:
     run(
         url,
         """
@@ -678,7 +678,7 @@ def test_a_child_does_not_use_the_spare_lease_of_its_parent(url: str) -> None:
 
 
 @pytest.mark.parametrize("error", ["TimeoutError", "InterruptedError", "ValueError"])
-def test_the_error_of_a_signal_handler_ends_a_wait(url: str, error: str) -> None:
+def test_signal_handler_exception_interrupts_lock_wait(url: str, error: str) -> None:
     run(
         url,
         f"""
@@ -711,7 +711,9 @@ def test_the_error_of_a_signal_handler_ends_a_wait(url: str, error: str) -> None
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 @pytest.mark.parametrize("patches", [False, True], ids=["threads", "gevent"])
-def test_a_failover_needs_few_threads_and_files_and_closing_frees_them(url: str, patches: bool) -> None:
+def test_failover_uses_fewer_tasks_than_calls_and_close_frees_threads_and_files(
+    url: str, patches: bool
+) -> None:
     program = f"""
         if {patches}:
             from gevent import monkey; monkey.patch_all()
@@ -754,7 +756,7 @@ def test_a_failover_needs_few_threads_and_files_and_closing_frees_them(url: str,
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 @pytest.mark.parametrize("patches", [False, True], ids=["threads", "gevent"])
-def test_hundreds_of_leases_are_renewed_by_a_few_threads(url: str, patches: bool) -> None:
+def test_renewing_200_leases_uses_fewer_than_100_threads(url: str, patches: bool) -> None:
     program = f"""
         if {patches}:
             from gevent import monkey; monkey.patch_all()
@@ -776,7 +778,7 @@ def test_hundreds_of_leases_are_renewed_by_a_few_threads(url: str, patches: bool
     run(url, program, beginning="")
 
 
-def test_a_child_does_not_wait_for_the_calls_of_its_parent(url: str) -> None:
+def test_in_flight_call_of_parent_does_not_count_against_call_limit_in_child(url: str) -> None:
     run(
         url,
         """
@@ -807,7 +809,7 @@ def test_a_child_does_not_wait_for_the_calls_of_its_parent(url: str) -> None:
 @pytest.mark.parametrize(
     "patch", ["", "from gevent import monkey; monkey.patch_all()"], ids=["threads", "gevent"]
 )
-def test_threads_take_turns_and_a_listener_may_call_meanwhile(url: str, patch: str) -> None:
+def test_threads_and_state_listener_complete_calls_under_low_call_limit(url: str, patch: str) -> None:
     run(
         url,
         """
@@ -825,7 +827,8 @@ def test_threads_take_turns_and_a_listener_may_call_meanwhile(url: str, patch: s
     )
 
 
-def test_a_child_of_a_job_has_no_handler_that_a_call_of_c_code_could_delay(url: str) -> None:
+def test_child_forked_by_job_has_default_sigterm_handler(url: str) -> None:
+    """A Python handler would be delayed by a long call into C code."""
     run(
         url,
         """

@@ -1,4 +1,4 @@
-"""``import raftkv`` is fast."""
+"""Tests that slow imports are deferred until they are needed."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from tests.support.api.node import RestNode
 
 
 @pytest.mark.parametrize("module", ["raftkv", "raftkv.testing.plugin"])
-def test_importing_takes_nothing_heavy(module: str) -> None:
-    said = subprocess.run(
+def test_package_and_pytest_plugin_do_not_import_aiohttp(module: str) -> None:
+    result = subprocess.run(
         [sys.executable, "-c", f"import {module}, sys; print('aiohttp' in sys.modules)"],
         capture_output=True,
         text=True,
         check=True,
     )
-    assert said.stdout.strip() == "False"
+    assert result.stdout.strip() == "False"
 
 
-def test_the_command_line_needs_no_websockets(node: RestNode) -> None:
+def test_cli_put_does_not_import_websockets(node: RestNode) -> None:
     program = """if True:
         import sys
         from raftkv.cli import main

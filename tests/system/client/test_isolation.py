@@ -1,4 +1,4 @@
-"""A user's tests with raftkv's fixtures, run by a second pytest, beside a cluster that they must not use."""
+"""Tests that the pytest plugin isolates a user's tests, run in a subprocess, from a real cluster."""
 
 from __future__ import annotations
 
@@ -93,27 +93,31 @@ def test_without_fixtures():
 """
 
 
-def keys_after(real: LocalCluster, folder: Path, tests: str, *settings: str) -> list[str]:
-    """Runs the tests, which must pass, and returns the keys that they have written to ``real``."""
+def keys_after(real: LocalCluster, directory: Path, tests: str, *settings: str) -> list[str]:
+    """Run the tests, which must pass, and return the keys that they wrote to ``real``."""
     real.clear()
-    (folder / "pytest.ini").write_text("\n".join(("[pytest]", "raftkv_nodes = 1", *settings)))
-    (folder / "program.py").write_text(PROGRAM)
-    (folder / "conftest.py").write_text("import program")
-    (folder / "test_program.py").write_text(IN_BOTH_MODES + tests)
+    (directory / "pytest.ini").write_text("\n".join(("[pytest]", "raftkv_nodes = 1", *settings)))
+    (directory / "program.py").write_text(PROGRAM)
+    (directory / "conftest.py").write_text("import program")
+    (directory / "test_program.py").write_text(IN_BOTH_MODES + tests)
     variables = {"REAL": real.endpoints, "RAFTKV_ENDPOINTS": real.endpoints, "RAFTKV_TOKEN": "secret"}
     variables["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
     command = [sys.executable, "-m", "pytest", "-q", "--strict-markers", "-p", "raftkv.testing.plugin"]
-    done = subprocess.run(
-        command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, check=False
+    result = subprocess.run(
+        command, cwd=directory, env=os.environ | variables, capture_output=True, text=True, check=False
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
     with real.client() as client:
         return [item.key for item in client.scan()]
 
 
-def test_tests_with_fixtures_are_isolated(raftkv_cluster: LocalCluster, tmp_path: Path) -> None:
+def test_by_default_only_marked_or_fixtureless_tests_reach_real_cluster(
+    raftkv_cluster: LocalCluster, tmp_path: Path
+) -> None:
     assert keys_after(raftkv_cluster, tmp_path, BY_DEFAULT) == ["marked", "plain"]
 
 
-def test_a_whole_session_is_isolated(raftkv_cluster: LocalCluster, tmp_path: Path) -> None:
+def test_with_session_isolation_only_marked_tests_reach_real_cluster(
+    raftkv_cluster: LocalCluster, tmp_path: Path
+) -> None:
     assert keys_after(raftkv_cluster, tmp_path, IN_A_SESSION, "raftkv_isolation = session") == ["marked"]

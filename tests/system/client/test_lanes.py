@@ -1,5 +1,6 @@
-"""A signal handler may stop a thread at any line of an ``AdaptiveConcurrencyLimiter``, and wait for the
-calls of other threads.
+"""Tests for the signal safety of ``AdaptiveConcurrencyLimiter``.
+
+A signal handler may interrupt a thread at any line, and then wait for the calls of other threads.
 """
 
 from __future__ import annotations
@@ -20,21 +21,21 @@ from tests.support.waiting import DEADLINE_S, block_until
 
 
 @pytest.mark.parametrize("stop_at", range(12))
-def test_a_stopped_thread_holds_up_no_other_and_loses_no_place(stop_at: int) -> None:
+def test_thread_interrupted_in_release_blocks_no_waiter_and_leaks_no_permit(stop_at: int) -> None:
     runtime = ThreadRuntime()
-    lane = AdaptiveConcurrencyLimiter(runtime, INITIAL_CALL_LIMIT)
+    limiter = AdaptiveConcurrencyLimiter(runtime, INITIAL_CALL_LIMIT)
     lines = 0
-    assert all(lane.try_acquire(ticket) for ticket in range(INITIAL_CALL_LIMIT))
+    assert all(limiter.try_acquire(ticket) for ticket in range(INITIAL_CALL_LIMIT))
 
     def call() -> None:
         with suppress(RuntimeError):
-            runtime.run(lane.acquire("waiting", Request("GET", "/"), DEADLINE_S))
-        lane.release("waiting")
+            runtime.run(limiter.acquire("waiting", Request("GET", "/"), DEADLINE_S))
+        limiter.release("waiting")
 
     def end_call() -> None:
         runtime.close()
-        other.join(DEADLINE_S)
-        assert not other.is_alive()
+        waiter.join(DEADLINE_S)
+        assert not waiter.is_alive()
 
     def trace(frame: FrameType, event: str, _: object) -> Any:
         nonlocal lines
@@ -44,14 +45,14 @@ def test_a_stopped_thread_holds_up_no_other_and_loses_no_place(stop_at: int) -> 
             lines += 1
         return trace
 
-    other = threading.Thread(target=call)
-    former = sys.gettrace()
-    other.start()
-    block_until(lambda: bool(lane._waiting_tickets))
+    waiter = threading.Thread(target=call)
+    previous_trace = sys.gettrace()
+    waiter.start()
+    block_until(lambda: bool(limiter._waiting_tickets))
     sys.settrace(trace)
     try:
-        lane.release(0)
+        limiter.release(0)
     finally:
-        sys.settrace(former)
+        sys.settrace(previous_trace)
     end_call()
-    assert lane.try_acquire("next")
+    assert limiter.try_acquire("next")

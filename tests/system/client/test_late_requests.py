@@ -1,4 +1,4 @@
-"""A call of the blocking client whose time ends between writing its request and sending it."""
+"""Tests for a blocking call whose deadline passes after its request is buffered, but before it is sent."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.waiting import block_until
 TIMEOUT_S = 1.0
 
 
-def test_it_is_not_sent_and_leaves_no_incomplete_response(
+def test_expired_request_is_not_applied_and_leaves_no_half_built_response(
     raftkv_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Since Python 3.13, a response whose constructor has failed prints a traceback when it is finalized."""

@@ -1,4 +1,4 @@
-"""What the life cycle needs signals and threads for. The rest is in tests/unit/client/test_life_cycle.py."""
+"""Tests for the parts of the client lifecycle that need signals or threads; the rest has unit tests."""
 
 from __future__ import annotations
 
@@ -44,30 +44,32 @@ ENDINGS = {
 
 
 @pytest.mark.parametrize("main", ENDINGS)
-def test_sigterm_lets_the_work_finish(node: RestNode, client: Client, main: str) -> None:
+def test_sigterm_lets_current_work_finish_and_releases_leased_keys(
+    node: RestNode, client: Client, main: str
+) -> None:
     command = [sys.executable, "-c", PROGRAM + main, node.url]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-    assert (ended.returncode, ended.stderr) == (ENDINGS[main], "")
+    result = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert (result.returncode, result.stderr) == (ENDINGS[main], "")
     assert client.get("result") is not None
-    assert not any(client.lease(each.lease).keys for each in client.leases())
+    assert not any(client.lease(lease.lease).keys for lease in client.leases())
 
 
 @pytest.mark.parametrize(
     "changes",
     ["watch('input', from_revision=1)", "view('').changes()", "observe('e')", "follow_instances('s')"],
 )
-def test_sigterm_ends_a_script_that_waits_for_a_change(node: RestNode, client: Client, changes: str) -> None:
+def test_sigterm_terminates_script_that_iterates_over_changes(
+    node: RestNode, client: Client, changes: str
+) -> None:
     client.put("input", "")
     main = f"for _ in client.{changes}: signal.raise_signal(signal.SIGTERM)\nprint('went on')"
     command = [sys.executable, "-c", PROGRAM + main, node.url]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-    assert (ended.returncode, ended.stdout) == (-signal.SIGTERM, "")
+    result = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert (result.returncode, result.stdout) == (-signal.SIGTERM, "")
 
 
 @pytest.mark.parametrize("is_together", [False, True], ids=["single", "together"])
-def test_the_revision_of_a_watch_leaves_out_what_was_only_read_ahead(
-    client: Client, is_together: bool
-) -> None:
+def test_watch_revision_excludes_prefetched_events(client: Client, is_together: bool) -> None:
     with client.watch("k") as watch, watch.together() if is_together else watch as steps:
         assert not is_together or next(steps) == ()
         assert not steps.poll(0)
@@ -78,7 +80,7 @@ def test_the_revision_of_a_watch_leaves_out_what_was_only_read_ahead(
         assert watch.revision == written
 
 
-def test_a_stop_in_a_signal_handler_does_not_wait_for_other_threads(client: Client) -> None:
+def test_stop_in_signal_handler_does_not_wait_for_other_threads(client: Client) -> None:
     began = threading.Event()
     has_returned = threading.Event()
 
@@ -86,7 +88,7 @@ def test_a_stop_in_a_signal_handler_does_not_wait_for_other_threads(client: Clie
         began.set()
         assert has_returned.wait(DEADLINE_S)
 
-    before = signal.signal(signal.SIGUSR1, lambda *_: client.stop())
+    previous_handler = signal.signal(signal.SIGUSR1, lambda *_: client.stop())
     try:
         with ThreadPoolExecutor() as pool:
             leading = pool.submit(client.run_as_leader, "l", work, ttl=3600, grace=None)
@@ -96,10 +98,10 @@ def test_a_stop_in_a_signal_handler_does_not_wait_for_other_threads(client: Clie
             has_returned.set()
             leading.result()
     finally:
-        signal.signal(signal.SIGUSR1, before)
+        signal.signal(signal.SIGUSR1, previous_handler)
 
 
-def test_a_waiting_candidate_leaves_the_queue(node: RestNode, client: Client) -> None:
+def test_closing_client_withdraws_waiting_election_candidate(node: RestNode, client: Client) -> None:
     with client.campaign("l", ttl=3600), ThreadPoolExecutor() as pool:
         with client.with_endpoints(node.url) as other:
             waiting = pool.submit(other.run_as_leader, "l", print, ttl=3600)
@@ -108,7 +110,7 @@ def test_a_waiting_candidate_leaves_the_queue(node: RestNode, client: Client) ->
         assert len(client.leases()) == 1
 
 
-def test_a_blocking_run_is_told_of_its_time_limit_and_keeps_the_schedule(client: Client) -> None:
+def test_scheduled_run_over_time_limit_fails_but_keeps_leadership(client: Client) -> None:
     leaders = []
 
     def report(run: Run) -> None:
@@ -122,7 +124,7 @@ def test_a_blocking_run_is_told_of_its_time_limit_and_keeps_the_schedule(client:
     assert leaders[0] is not None
 
 
-def test_a_leader_that_outlasts_its_grace_period_resigns_only_when_it_returns(
+def test_leader_exceeding_grace_period_resigns_only_after_function_returns(
     node: RestNode, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftkv.client.recipes.lifecycle._EXTRA_WAIT_AFTER_GRACE_S", 0)
@@ -141,7 +143,7 @@ def test_a_leader_that_outlasts_its_grace_period_resigns_only_when_it_returns(
     assert client.leader("l") is None
 
 
-def test_a_blocking_application_starts_twice(node: RestNode) -> None:
+def test_view_resumes_when_blocking_client_is_reopened(node: RestNode) -> None:
     client = Client(node.url, timeout=DEADLINE_S)
     config = client.view("config/")
     for greeting in ("first", "second"):

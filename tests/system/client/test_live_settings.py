@@ -1,4 +1,4 @@
-"""Live settings need the blocking client, and so threads. test_forks.py has them in a forked process."""
+"""Tests for ``LiveSettings``, which needs the blocking client and threads. For forks, see test_forks.py."""
 
 from __future__ import annotations
 
@@ -51,10 +51,10 @@ def write(client: Client, settings: LiveSettings, values: dict[str, str]) -> Non
 
 
 def errors(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [each.getMessage() for each in caplog.records if each.name == "raftkv.settings"]
+    return [record.getMessage() for record in caplog.records if record.name == "raftkv.settings"]
 
 
-def test_an_invalid_change_is_ignored_as_a_whole_and_logged_once(
+def test_invalid_change_is_ignored_entirely_and_logged_once(
     client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     settings = LiveSettings(Shop, client, "shop")
@@ -70,7 +70,9 @@ def test_an_invalid_change_is_ignored_as_a_whole_and_logged_once(
     assert errors(caplog) == ["The settings under 'shop/' are invalid, and aren't used: high (int_parsing)"]
 
 
-def test_an_idle_process_keeps_the_last_valid_state(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+def test_latest_valid_settings_are_retained_even_if_never_read(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
     seen = []
 
     class Noted(Shop):
@@ -98,7 +100,7 @@ def test_an_idle_process_keeps_the_last_valid_state(client: Client, caplog: pyte
         ({"db": "hunter2", "db/port": "1"}, "both a value and keys below it"),
     ],
 )
-def test_without_a_valid_state_the_error_names_fields_but_no_values(
+def test_invalid_initial_settings_error_names_cause_without_leaking_values(
     client: Client, caplog: pytest.LogCaptureFixture, values: dict[str, str], named: str
 ) -> None:
     settings = LiveSettings(Shop, client, "shop/")
@@ -112,7 +114,7 @@ def test_without_a_valid_state_the_error_names_fields_but_no_values(
     assert settings.current == Shop()
 
 
-def test_readers_see_whole_transactions_and_never_go_back(client: Client) -> None:
+def test_readers_see_atomic_and_monotonic_updates(client: Client) -> None:
     settings = LiveSettings(Shop, client, "shop/")
 
     def read() -> None:
@@ -130,7 +132,7 @@ def test_readers_see_whole_transactions_and_never_go_back(client: Client) -> Non
             reader.result()
 
 
-def test_only_the_first_use_needs_the_cluster(tmp_path: Path) -> None:
+def test_settings_need_cluster_only_for_first_uncached_read(tmp_path: Path) -> None:
     with Client(NOWHERE, timeout=0.1) as client:
         settings = LiveSettings(Shop, client, "shop/")
         with pytest.raises(RaftkvError):
@@ -150,7 +152,7 @@ def test_only_the_first_use_needs_the_cluster(tmp_path: Path) -> None:
         assert LiveSettings(Shop, client, "shop/", cache=tmp_path / "cache").current.low == 1
 
 
-def test_keys_win_over_the_environment(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stored_keys_override_environment_variables(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     class FromEnvironment(BaseSettings, env_prefix="SHOP_"):
         low: int
         high: int
@@ -161,7 +163,7 @@ def test_keys_win_over_the_environment(client: Client, monkeypatch: pytest.Monke
     assert LiveSettings(FromEnvironment, client, "shop/").current.model_dump() == {"low": 1, "high": 2}
 
 
-def test_a_change_of_only_the_type_is_followed_and_cached(client: Client, tmp_path: Path) -> None:
+def test_change_of_only_content_type_is_applied_and_cached(client: Client, tmp_path: Path) -> None:
     class Typed(BaseModel):
         proxy: bool | str
         version: str
@@ -184,7 +186,7 @@ def test_a_change_of_only_the_type_is_followed_and_cached(client: Client, tmp_pa
         assert LiveSettings(Typed, offline, "shop", cache=tmp_path / "cache").current == settings.current
 
 
-def test_a_validator_gets_the_type_from_the_file(client: Client) -> None:
+def test_before_validator_receives_parsed_literal(client: Client) -> None:
     class Switch(BaseModel):
         mode: str
 

@@ -1,4 +1,4 @@
-"""A blocking client in a process that can't start another thread, as at its container's limit."""
+"""Tests for the blocking client when no thread can be started, as at a container's limit."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ def plan_overdue(*arguments: Any, **options: Any) -> attempts.RequestAttempt:
 
 
 @pytest.mark.parametrize("spare_threads", [0, 1, 2])
-def test_a_write_succeeds_although_it_cannot_be_hedged(
+def test_write_succeeds_without_threads_for_hedging(
     raftkv_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, spare_threads: int
 ) -> None:
-    """Hedging needs three threads, and learning the members another one."""
+    """Hedging needs three threads, and member discovery needs a fourth."""
     start_thread = threads.start_thread
     started = count()
 
@@ -44,7 +44,7 @@ def refuse(run: Callable[[], object]) -> None:
     raise RuntimeError("can't start new thread")
 
 
-def test_an_acknowledgement_needs_no_thread(
+def test_job_ack_succeeds_when_no_thread_can_start(
     raftkv_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with raftkv_cluster.client(timeout=60) as client:

@@ -1,4 +1,4 @@
-"""A blocking client that polls for weeks keeps nothing of the polls that found nothing."""
+"""Tests for the memory use of a blocking client that polls for a long time."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ def kept_bytes(poll: Callable[[], object]) -> int:
     finally:
         tracemalloc.stop()
     return sum(
-        each.size for each in snapshot.filter_traces([tracemalloc.Filter(True, "*/raftkv/client/*")]).traces
+        trace.size for trace in snapshot.filter_traces([tracemalloc.Filter(True, "*/raftkv/client/*")]).traces
     )
 
 
-def test_polls_leave_nothing_behind(node: RestNode) -> None:
+def test_empty_polls_do_not_leak_memory(node: RestNode) -> None:
     with (
         Client(node.url, learn=False) as client,
         client.watch(prefix="quiet/") as watch,

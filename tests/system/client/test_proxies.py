@@ -1,4 +1,4 @@
-"""Proxies from the environment, and endpoints with a path prefix."""
+"""Tests for proxies configured in the environment, including endpoints with a path prefix."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CREDENTIALS = b"\r\nProxy-Authorization: Basic bWU6c0BjcmV0\r\n"  # me:s@cret
 
 @pytest.fixture(autouse=True)
 def _no_proxies(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in [each for each in os.environ if each.lower().endswith("_proxy")]:
+    for name in [variable for variable in os.environ if variable.lower().endswith("_proxy")]:
         monkeypatch.delenv(name)
 
 
@@ -45,14 +45,18 @@ def _no_proxies(monkeypatch: pytest.MonkeyPatch) -> None:
         ),
     ],
 )
-def test_no_proxy(monkeypatch: pytest.MonkeyPatch, no_proxy: str, direct: str, proxied: str) -> None:
+def test_loopback_hosts_and_no_proxy_matches_bypass_proxy(
+    monkeypatch: pytest.MonkeyPatch, no_proxy: str, direct: str, proxied: str
+) -> None:
     monkeypatch.setenv("HTTP_PROXY", "proxy:3128")
     monkeypatch.setenv("NO_PROXY", no_proxy)
     hosts = [*direct.split(), *proxied.split()]
     assert [host for host in hosts if find_proxy(f"http://{host}")] == proxied.split()
 
 
-def test_which_variable_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_proxy_variable_is_per_scheme_and_uppercase_is_ignored_under_cgi(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("HTTP_PROXY", "upper:1")
     assert (find_proxy("http://a"), find_proxy("https://a")) == (("http://upper:1", {}), None)
     monkeypatch.setenv("REQUEST_METHOD", "GET")
@@ -62,7 +66,7 @@ def test_which_variable_counts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("setting", ["socks5://me:secret@a:1", "http://me:secret/@a", "http://secret:1/@a"])
-async def test_an_unusable_proxy_is_not_bypassed(
+async def test_unusable_proxy_setting_fails_request_without_leaking_password(
     exchange: Exchange, monkeypatch: pytest.MonkeyPatch, setting: str
 ) -> None:
     monkeypatch.setenv("HTTP_PROXY", setting)
@@ -71,7 +75,7 @@ async def test_an_unusable_proxy_is_not_bypassed(
     assert "secret" not in str(raised.value)
 
 
-async def test_a_plain_request_is_forwarded_as_it_is(
+async def test_http_request_reaches_proxy_with_absolute_url_and_credentials(
     exchange: Exchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with server(OK) as (url, heads):
@@ -84,7 +88,7 @@ async def test_a_plain_request_is_forwarded_as_it_is(
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
-async def test_a_proxy_that_is_down_is_named(
+async def test_connection_error_names_proxy_without_credentials(
     exchange: Exchange, monkeypatch: pytest.MonkeyPatch, scheme: str
 ) -> None:
     monkeypatch.setenv(f"{scheme}_proxy", "me:secret@127.0.0.1:1")
@@ -92,7 +96,7 @@ async def test_a_proxy_that_is_down_is_named(
         await exchange(Request("GET", "/"), f"{scheme}://node.test:1", DEADLINE_S)
 
 
-async def test_nothing_is_sent_if_a_tunnel_is_refused(
+async def test_rejected_tunnel_raises_request_not_sent(
     exchange: Exchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with server(b"HTTP/1.1 407 Who\r\nContent-Length: 0\r\n\r\n") as (url, _):
@@ -103,7 +107,7 @@ async def test_nothing_is_sent_if_a_tunnel_is_refused(
 
 @asynccontextmanager
 async def tunnel(tls: ssl.SSLContext) -> AsyncGenerator[tuple[str, list[bytes]]]:
-    """A proxy that is also the node at the end of each tunnel. Its URL, and the heads that it has read."""
+    """Run a proxy that also acts as the node behind each tunnel. Yield its URL and the request heads."""
     heads = list[bytes]()
     served = list[asyncio.Task[None] | None]()
 
@@ -124,7 +128,7 @@ async def tunnel(tls: ssl.SSLContext) -> AsyncGenerator[tuple[str, list[bytes]]]
 
 
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
-async def test_tls_goes_through_a_tunnel_to_the_right_node(
+async def test_tls_tunnel_verifies_host_name_and_separates_proxy_and_node_credentials(
     kind: type, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     async def probe(endpoint: str) -> None:

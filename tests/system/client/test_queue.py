@@ -1,4 +1,4 @@
-"""Workers with threads, signals and commands."""
+"""Tests for queues with the blocking client: worker threads, signals and ``raftkv queue work``."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TTL_S = 3600
 
 
 @pytest.mark.parametrize("is_loop", [False, True])
-def test_the_job_of_a_blocking_function_that_hangs_is_a_dead_letter(client: Client, is_loop: bool) -> None:
+def test_blocking_job_over_time_limit_becomes_dead_letter(client: Client, is_loop: bool) -> None:
     queue = client.queue("q", ttl=TTL_S, backoff=0, time_limit=0.05)
 
     def hang(job: Job) -> None:
@@ -44,7 +44,7 @@ def test_the_job_of_a_blocking_function_that_hangs_is_a_dead_letter(client: Clie
     ("error", "attempt"),
     [(KeyboardInterrupt(), 1), (SystemExit(143), 1), (SystemExit(0), 2), (SystemExit(1), 2)],
 )
-def test_an_exit_uses_an_attempt_unless_it_is_for_a_signal(
+def test_worker_exit_consumes_attempt_unless_caused_by_signal(
     client: Client, error: BaseException, attempt: int
 ) -> None:
     def end(job: Job) -> None:
@@ -57,7 +57,7 @@ def test_an_exit_uses_an_attempt_unless_it_is_for_a_signal(
     assert queue.get().attempt == attempt
 
 
-def test_a_new_queue_object_for_each_job_costs_no_threads(client: Client) -> None:
+def test_creating_queue_object_per_job_does_not_leak_threads(client: Client) -> None:
     before = threading.active_count()
     for _ in range(20):
         client.queue("q", ttl=TTL_S).put("a")
@@ -66,7 +66,9 @@ def test_a_new_queue_object_for_each_job_costs_no_threads(client: Client) -> Non
 
 
 @pytest.mark.parametrize("is_loop", [False, True])
-def test_a_job_starts_no_thread(client: Client, monkeypatch: pytest.MonkeyPatch, is_loop: bool) -> None:
+def test_worker_does_not_start_thread_per_job(
+    client: Client, monkeypatch: pytest.MonkeyPatch, is_loop: bool
+) -> None:
     queue = client.queue("q", ttl=TTL_S, time_limit=TTL_S)
     start_thread = threads.start_thread
     starts = []
@@ -88,11 +90,11 @@ def test_a_job_starts_no_thread(client: Client, monkeypatch: pytest.MonkeyPatch,
     else:
         queue.work(function)
 
-    # Connections and the checks of the lease need some threads, more on a slow machine.
+    # Connections and lease checks need some threads, more on a slow machine.
     assert len(starts) < 100
 
 
-def test_the_grace_period_ends_a_later_job_of_a_blocking_worker(client: Client) -> None:
+def test_job_exceeding_grace_period_is_requeued_without_consuming_attempt(client: Client) -> None:
     queue = client.queue("q", ttl=TTL_S)
 
     def function(job: Job) -> None:
@@ -107,24 +109,24 @@ def test_the_grace_period_ends_a_later_job_of_a_blocking_worker(client: Client) 
     assert (job.text, job.attempt) == ("slow", 1)
 
 
-def test_the_threads_of_a_worker_share_several_queues(client: Client) -> None:
-    together = threading.Barrier(3, timeout=DEADLINE_S)
-    names = set()
+def test_worker_threads_process_multiple_queues_concurrently(client: Client) -> None:
+    barrier = threading.Barrier(3, timeout=DEADLINE_S)
+    thread_ids = set()
     queues = [client.queue(name, ttl=TTL_S) for name in "ab"]
 
     def function(job: Job) -> None:
-        names.add(threading.get_ident())
-        together.wait()
+        thread_ids.add(threading.get_ident())
+        barrier.wait()
 
     for queue in queues:
         queue.put_many(["job"] * 4)
     client.work(dict.fromkeys(queues, function), concurrency=3, max_jobs=6)
-    assert (len(names), sum(queue.stats().waiting for queue in queues)) == (3, 2)
+    assert (len(thread_ids), sum(queue.stats().waiting for queue in queues)) == (3, 2)
     client.work({"a": lambda job: None, "b": lambda job: None}, concurrency=2, until_empty=True)
     assert list(client.scan("queues/")) == []
 
 
-def test_a_stop_ends_all_threads_that_wait_for_several_queues(client: Client) -> None:
+def test_stop_ends_concurrent_worker_waiting_on_multiple_queues(client: Client) -> None:
     queues = [client.queue(name, ttl=TTL_S) for name in "ab"]
     functions = dict.fromkeys(queues, lambda job: client.stop())
     worker = threading.Thread(target=client.work, args=(functions,), kwargs={"concurrency": 3})
@@ -136,7 +138,7 @@ def test_a_stop_ends_all_threads_that_wait_for_several_queues(client: Client) ->
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="signals need Unix")
-def test_sigterm_is_orderly_after_the_main_threads_slot_has_ended(node: RestNode, client: Client) -> None:
+def test_sigterm_is_graceful_after_main_thread_has_finished_its_jobs(node: RestNode, client: Client) -> None:
     program = """if True:
         import os, signal, sys, threading, time, raftkv
 
@@ -159,14 +161,14 @@ def test_sigterm_is_orderly_after_the_main_threads_slot_has_ended(node: RestNode
     assert list(client.scan("queues/")) == []
 
 
-def test_the_blocking_client_manages_a_queue(client: Client) -> None:
+def test_blocking_queue_supports_put_options_listing_pause_and_clear(client: Client) -> None:
     queue = client.queue("q", ttl=TTL_S)
     queue.put("plain", id="plain", writes=[Put("order", "17")])
     queue.put("urgent", id="urgent", priority=5)
     queue.put("later", id="later", at=datetime(2999, 1, 1, tzinfo=UTC))
     with pytest.raises(DuplicateJob):
         queue.put("again", id="plain", if_duplicate="raise")
-    assert [each.id for each in queue.jobs()] == ["urgent", "plain", "later"]
+    assert [job.id for job in queue.jobs()] == ["urgent", "plain", "later"]
     assert (queue.job("later").state, client.get("order").text) == ("delayed", "17")
     queue.pause()
     assert (queue.get(wait=0), queue.stats().paused) == (None, True)
@@ -174,7 +176,7 @@ def test_the_blocking_client_manages_a_queue(client: Client) -> None:
     assert (queue.get().priority, queue.clear()) == (5, 2)
 
 
-def test_a_reopened_client_uses_no_lease_that_it_has_stopped_renewing(node: RestNode) -> None:
+def test_reopened_client_claims_job_with_new_lease(node: RestNode) -> None:
     client = Client(node.url, timeout=DEADLINE_S, learn=False)
     leases = set()
     queue = client.queue("q", ttl=TTL_S)
@@ -186,7 +188,7 @@ def test_a_reopened_client_uses_no_lease_that_it_has_stopped_renewing(node: Rest
     assert len(leases) == 2
 
 
-def test_threads_let_a_suspect_job_run_alone(client: Client) -> None:
+def test_suspect_job_runs_alone_despite_multiple_worker_threads(client: Client) -> None:
     queue = client.queue("q", ttl=TTL_S, max_attempts=1)
     running = {}
     queue.put("suspect")
@@ -199,17 +201,17 @@ def test_threads_let_a_suspect_job_run_alone(client: Client) -> None:
         running[job.text] = queue.stats().running
 
     workers = [threading.Thread(target=queue.work, args=(count,)) for _ in range(3)]
-    for each in workers:
-        each.start()
+    for worker in workers:
+        worker.start()
     block_until(lambda: len(running) == 2, "both jobs have run")
     client.stop()
-    for each in workers:
-        each.join()
+    for worker in workers:
+        worker.join()
     assert running == {"suspect": 1, "other": 1}
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="commands need Unix")
-def test_a_command_works_on_jobs_and_finishes_one_after_sigterm(
+def test_queue_work_command_records_exit_code_and_finishes_job_after_sigterm(
     node: RestNode, client: Client, tmp_path: Path
 ) -> None:
     queue = client.queue("q")
@@ -222,11 +224,11 @@ def test_a_command_works_on_jobs_and_finishes_one_after_sigterm(
         worker.terminate()
         go.touch()
         assert worker.wait(DEADLINE_S) == 0
-    assert [(each.id, each.error) for each in queue.dead_letters()] == [("1", "exit code 7")]
+    assert [(letter.id, letter.error) for letter in queue.dead_letters()] == [("1", "exit code 7")]
     assert (queue.get().id, queue.get(wait=0)) == ("3", None)
 
 
-def test_a_job_whose_coroutine_is_never_awaited_is_not_done(client: Client) -> None:
+def test_job_fails_when_blocking_handler_returns_coroutine(client: Client) -> None:
     async def send(job: Job) -> None: ...
 
     queue = client.queue("q", ttl=TTL_S, max_attempts=1)
@@ -237,14 +239,14 @@ def test_a_job_whose_coroutine_is_never_awaited_is_not_done(client: Client) -> N
     assert "use AsyncClient" in letter.error
 
 
-def test_a_failure_is_printed_without_any_setting(client: Client) -> None:
+def test_job_traceback_is_printed_without_logging_configuration(client: Client) -> None:
     client.queue("q").put("a")
     program = f"""
 import raftkv, raftkv.base.logs
 with raftkv.Client({list(client.endpoints)!r}, timeout={DEADLINE_S}) as client:
     client.queue("q", ttl="1h").work(lambda job: 1 / 0, max_jobs=1)
 """
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, timeout=DEADLINE_S, check=True
     )
-    assert b"in <lambda>" in done.stderr
+    assert b"in <lambda>" in result.stderr

@@ -1,4 +1,4 @@
-"""Run the programs in docs/guide/recipes.md as printed, with other times and addresses."""
+"""Tests that run the programs in docs/guide/recipes.md, changing only durations and addresses."""
 
 from __future__ import annotations
 
@@ -37,24 +37,24 @@ OTHER_TIMES = {
 
 
 def blocks(part: str, kind: str) -> list[str]:
-    return [text for named, text in PARTS[part] if named == kind]
+    return [text for language, text in PARTS[part] if language == kind]
 
 
 class Program:
-    """One of them under way."""
+    """A running example program."""
 
     def __init__(self, process: Process) -> None:
         self.process = process
         self.said: list[str] = []
 
     async def line(self, pattern: str) -> re.Match[str]:
-        """The next line of its output in which ``pattern`` is found; those before it are passed over."""
+        """Skip to the next output line that matches ``pattern``, and return the match."""
         assert self.process.stdout is not None
         async with asyncio.timeout(DEADLINE_S):
             while text := (await self.process.stdout.readline()).decode():
                 self.said.append(text)
-                if found := re.search(pattern, text):
-                    return found
+                if match := re.search(pattern, text):
+                    return match
         raise AssertionError(f"it ended, and did not say {pattern!r}: {''.join(self.said)}")
 
     def tell(self, text: str) -> None:
@@ -62,7 +62,7 @@ class Program:
         self.process.stdin.write(text.encode())
 
     async def ends(self, text: str = "") -> tuple[int, str]:
-        """Its exit code when it ends, and what it said until then; ``text`` is the end of its input."""
+        """Send ``text`` as the final input, and return the exit code and the remaining output."""
         async with asyncio.timeout(DEADLINE_S):
             rest, _ = await self.process.communicate(text.encode())
         assert self.process.returncode is not None
@@ -70,15 +70,15 @@ class Program:
 
 
 class Stage:
-    """Starts programs, and ends those that still run."""
+    """Starts programs, and kills any that are still running on close."""
 
     def __init__(self, endpoints: str) -> None:
         self._environment = {**os.environ, "RAFTKV_ENDPOINTS": endpoints}
         self._programs: list[Program] = []
 
     async def start(self, text: str, *arguments: str) -> Program:
-        for printed, own in OTHER_TIMES.items():
-            text = text.replace(printed, own)
+        for original, replacement in OTHER_TIMES.items():
+            text = text.replace(original, replacement)
         return await self.run(sys.executable, "-c", FREQUENT_RENEWALS + text, *arguments)
 
     async def run(self, *command: str) -> Program:
@@ -106,20 +106,20 @@ async def stage(raftkv_endpoints: str) -> AsyncIterator[Stage]:
 
 
 async def curl(stage: Stage, endpoints: str, line: str) -> None:
-    """A ``curl`` of the document, to the first node."""
+    """Run a documented ``curl`` command against the first node."""
     first = endpoints.partition(",")[0]
     command = line.replace("http://127.0.0.1:8001", first).replace("curl ", "curl -sSf ")
-    code, said = await (await stage.run("sh", "-c", command)).ends()
-    assert code == 0, said
+    code, output = await (await stage.run("sh", "-c", command)).ends()
+    assert code == 0, output
 
 
 def leases_of(client: Client) -> list[int]:
-    return [each.lease for each in client.leases()]
+    return [lease.lease for lease in client.leases()]
 
 
-def test_every_program_is_run_here() -> None:
-    """A program or a command that is added is to be run by a test, too."""
-    kinds = {part: [kind for kind, _ in found] for part, found in PARTS.items()}
+def test_recipes_page_has_only_expected_examples_and_programs_have_docstrings() -> None:
+    """A new program or command on the page needs a test here."""
+    kinds = {part: [kind for kind, _ in section_blocks] for part, section_blocks in PARTS.items()}
     assert kinds == {
         "Live settings": ["python", "sh"],
         "Cron job on one of several hosts": ["python"],
@@ -133,11 +133,12 @@ def test_every_program_is_run_here() -> None:
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl isn't installed")
-async def test_settings(
+async def test_settings_recipe_ignores_invalid_change_and_survives_leader_kill(
     stage: Stage, raftkv_cluster: LocalCluster, raftkv_endpoints: str, raftkv_client: Client
 ) -> None:
     part = "Live settings"
-    (text,), (change,) = blocks(part, "python"), blocks(part, "sh")
+    (text,) = blocks(part, "python")
+    (change,) = blocks(part, "sh")
     program = await stage.start(text)
     await program.line(r"using Mailer\(workers=4, sender='nobody@example.org'\)")
     await curl(stage, raftkv_endpoints, change)
@@ -155,14 +156,14 @@ async def test_settings(
         raftkv_cluster.wait_ready()
 
 
-async def test_a_cron_job(stage: Stage, raftkv_client: Client) -> None:
+async def test_cron_recipe_fails_over_when_leader_loses_lease(stage: Stage, raftkv_client: Client) -> None:
     (text,) = blocks("Cron job on one of several hosts", "python")
     one = await stage.start(text)
     await one.line("is the leader")
     other = await stage.start(text)
     first = await one.line(r"runs the job of (\d+)")
     second = await one.line(r"runs the job of (\d+)")
-    assert int(second[1]) > int(first[1])  # what was run is marked, and not run again
+    assert int(second[1]) > int(first[1])  # a completed run is recorded, and not repeated
     one.process.send_signal(signal.SIGSTOP)
     raftkv_client.revoke(raftkv_client.leader("report").lease)
     await other.line("is the leader")
@@ -175,7 +176,9 @@ async def test_a_cron_job(stage: Stage, raftkv_client: Client) -> None:
     await one.line("is the leader")
 
 
-async def test_a_lock_with_a_fence(stage: Stage, raftkv_client: Client, tmp_path: Path) -> None:
+async def test_lock_recipe_rejects_write_with_stale_fencing_token(
+    stage: Stage, raftkv_client: Client, tmp_path: Path
+) -> None:
     (text,) = blocks("Lock with a fencing token", "python")
     ledger = str(tmp_path / "ledger")
     assert (await (await stage.start(text, ledger)).ends("5\n"))[0] == 0
@@ -186,26 +189,28 @@ async def test_a_lock_with_a_fence(stage: Stage, raftkv_client: Client, tmp_path
     other = await stage.start(text, ledger)
     assert int((await other.line(r"token (\d+): the balance is 5"))[1]) > int(token[1])
     late.process.send_signal(signal.SIGCONT)
-    code, said = await late.ends("100\n")
+    code, output = await late.ends("100\n")
     assert code == 1
-    assert f"Late: fencing token {token[1]} is too old" in said
-    code, said = await other.ends("2\n")
-    assert (code, said) == (0, "done\n")
+    assert f"Late: fencing token {token[1]} is too old" in output
+    code, output = await other.ends("2\n")
+    assert (code, output) == (0, "done\n")
     last = await stage.start(text, ledger)
     await last.line("the balance is 7")
 
 
-async def test_services(stage: Stage, raftkv_client: Client) -> None:
-    serve, ask = blocks("Service discovery", "python")
-    one = await stage.start(serve)
-    other = await stage.start(serve)
-    first, second = [(await each.line(r"listening on ([\d.:]+)"))[1] for each in (one, other)]
-    client = await stage.start(ask)
+async def test_discovery_recipe_calls_live_instances_and_drops_dead_instances(
+    stage: Stage, raftkv_client: Client
+) -> None:
+    server_source, client_source = blocks("Service discovery", "python")
+    one = await stage.start(server_source)
+    other = await stage.start(server_source)
+    first, second = [(await server.line(r"listening on ([\d.:]+)"))[1] for server in (one, other)]
+    client = await stage.start(client_source)
     await client.line("2 running")
     await client.line(f"hello from {first}")
     await client.line(f"hello from {second}")
     one.process.kill()
-    (dead,) = (each for each in raftkv_client.instances("hello") if each.address == first)
+    (dead,) = (instance for instance in raftkv_client.instances("hello") if instance.address == first)
     raftkv_client.revoke(dead.lease)
     await client.line("1 running")
     await client.line(f"hello from {second}")
@@ -217,16 +222,19 @@ async def test_services(stage: Stage, raftkv_client: Client) -> None:
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl isn't installed")
-async def test_a_counter(stage: Stage, raftkv_endpoints: str, raftkv_client: Client) -> None:
+async def test_counter_recipe_does_not_count_duplicates(
+    stage: Stage, raftkv_endpoints: str, raftkv_client: Client
+) -> None:
     part = "Counter"
-    (text,), (increment,) = blocks(part, "python"), blocks(part, "sh")
+    (text,) = blocks(part, "python")
+    (increment,) = blocks(part, "sh")
     one = await stage.start(text)
     other = await stage.start(text)
     one.tell("a\nb\n")
     await one.line("b: counted")
     one.process.kill()
-    code, said = await other.ends("a\nb\nc\n")
-    assert (code, said) == (0, "a: already counted\nb: already counted\nc: counted\n3 in total\n")
+    code, output = await other.ends("a\nb\nc\n")
+    assert (code, output) == (0, "a: already counted\nb: already counted\nc: counted\n3 in total\n")
     for _ in range(2):
         await curl(stage, raftkv_endpoints, increment)
     visits = raftkv_client.get("visits")
@@ -235,7 +243,9 @@ async def test_a_counter(stage: Stage, raftkv_endpoints: str, raftkv_client: Cli
 
 
 @pytest.mark.deep
-async def test_shared_work(stage: Stage, raftkv_cluster: LocalCluster, raftkv_client: Client) -> None:
+async def test_shared_work_recipe_rebalances_partitions_as_workers_join_and_fail(
+    stage: Stage, raftkv_cluster: LocalCluster, raftkv_client: Client
+) -> None:
     (text,) = blocks("Shared work", "python")
     one = await stage.start(text)
     await one.line("has 64 partitions, with 100 customers")

@@ -1,4 +1,4 @@
-"""Repeated tasks of a blocking client share a few threads."""
+"""Tests for the thread pools that run the blocking client's periodic tasks."""
 
 from __future__ import annotations
 
@@ -22,47 +22,47 @@ def runtime() -> Iterator[ThreadRuntime]:
     runtime.join()
 
 
-async def fill_lane(runtime: ThreadRuntime, lane: str) -> list[None]:
-    """Start more tasks that hang than the lane has threads. The list has an item for each that has begun."""
-    begun: list[None] = []
+async def fill_lane(runtime: ThreadRuntime, pool: str) -> list[None]:
+    """Spawn more hanging tasks than the pool has threads. Return a list with one item per started task."""
+    started: list[None] = []
 
     async def hang() -> None:
-        begun.append(None)
+        started.append(None)
         await runtime.create_event().wait()
 
     for _ in range(3 * MAX_THREADS_PER_POOL):
-        runtime.spawn_periodic(hang, NextStepTiming(0, inf, lane))
-    await until(lambda: len(begun) >= MAX_THREADS_PER_POOL)
-    return begun
+        runtime.spawn_periodic(hang, NextStepTiming(0, inf, pool))
+    await until(lambda: len(started) >= MAX_THREADS_PER_POOL)
+    return started
 
 
 async def do_nothing() -> None:
     pass
 
 
-async def test_steps_that_hang_hold_up_no_other_lane(runtime: ThreadRuntime) -> None:
-    begun = await fill_lane(runtime, "down")
+async def test_hung_steps_block_only_their_own_thread_pool(runtime: ThreadRuntime) -> None:
+    started = await fill_lane(runtime, "down")
     waiting = runtime.spawn_periodic(do_nothing, NextStepTiming(0, inf, "down"))
     await until(runtime.spawn_periodic(do_nothing, NextStepTiming(0, inf, "up")).done)
-    assert (len(begun), waiting.done()) == (MAX_THREADS_PER_POOL, False)
+    assert (len(started), waiting.done()) == (MAX_THREADS_PER_POOL, False)
 
 
-async def test_a_task_takes_its_step_at_its_latest_time(runtime: ThreadRuntime) -> None:
-    """So the loss of a lease is reported in time, although the renewals of others hang."""
+async def test_step_runs_at_deadline_even_when_pool_is_full(runtime: ThreadRuntime) -> None:
+    """This way, a lost lease is reported in time even if other renewals hang."""
     await fill_lane(runtime, "down")
     task = runtime.spawn_periodic(do_nothing, NextStepTiming(0, 0.05, "down"))
     await until(task.done)
     assert task.exception() is None
 
 
-async def test_a_paused_task_is_cancelled_without_a_thread(runtime: ThreadRuntime) -> None:
+async def test_waiting_task_is_cancelled_immediately_when_pool_is_full(runtime: ThreadRuntime) -> None:
     await fill_lane(runtime, "down")
     task = runtime.spawn_periodic(do_nothing, NextStepTiming(0, inf, "down"))
     runtime.cancel(task)
     assert task.cancelled()
 
 
-async def test_closing_ends_running_and_paused_tasks(runtime: ThreadRuntime) -> None:
+async def test_close_cancels_waiting_task_and_ends_all_threads(runtime: ThreadRuntime) -> None:
     before = set(threading.enumerate())
     await fill_lane(runtime, "down")
     paused = runtime.spawn_periodic(do_nothing, NextStepTiming(10 * DEADLINE_S, inf, "down"))
@@ -71,14 +71,14 @@ async def test_closing_ends_running_and_paused_tasks(runtime: ThreadRuntime) -> 
     await until(lambda: set(threading.enumerate()) <= before)
 
 
-async def test_tasks_go_on_after_a_time_without_any(runtime: ThreadRuntime) -> None:
+async def test_idle_pool_threads_exit_and_restart_for_new_task(runtime: ThreadRuntime) -> None:
     before = set(threading.enumerate())
-    pauses = [None, NextStepTiming(0, inf, ""), None, NextStepTiming(0, inf, "")]
+    timings = [None, NextStepTiming(0, inf, ""), None, NextStepTiming(0, inf, "")]
 
     async def step() -> NextStepTiming | None:
-        return pauses.pop()
+        return timings.pop()
 
     for _ in range(2):
         await until(runtime.spawn_periodic(step, NextStepTiming(0, inf, "")).done)
         await until(lambda: set(threading.enumerate()) <= before)
-    assert not pauses
+    assert not timings

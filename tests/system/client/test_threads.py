@@ -1,4 +1,4 @@
-"""The work of a blocking client ends cleanly, even if nobody waits for it any more."""
+"""Tests for the blocking client's iterators and locks: thread use, interruption and cleanup."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.client.stub import Answer, Stub
 from tests.support.waiting import until
 
 
-def test_an_item_that_nobody_waits_for_any_more() -> None:
+def test_closing_iterator_with_pending_fetch_runs_generator_cleanup() -> None:
     ended = []
 
     async def items() -> AsyncGenerator[int]:
@@ -35,7 +35,7 @@ def test_an_item_that_nobody_waits_for_any_more() -> None:
 
 
 @pytest.mark.parametrize("has_started", [False, True])
-def test_ctrl_c_while_a_thread_starts_loses_no_item(has_started: bool) -> None:
+def test_ctrl_c_during_thread_start_loses_no_iterator_item(has_started: bool) -> None:
     async def items() -> AsyncGenerator[int]:
         yield 1
         yield 2
@@ -52,7 +52,9 @@ def test_ctrl_c_while_a_thread_starts_loses_no_item(has_started: bool) -> None:
         assert list(steps) == [1, 2]
 
 
-async def test_a_lock_takes_three_writes_and_one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lock_acquire_and_release_use_three_requests_and_single_thread(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     started = []
     start = threads.start_thread
     monkeypatch.setattr(threads, "start_thread", lambda run: (started.append(run), start(run)))
@@ -66,7 +68,7 @@ async def test_a_lock_takes_three_writes_and_one_thread(monkeypatch: pytest.Monk
         assert (len(node.requests), len(started)) == (3, 1)
 
 
-async def test_a_thread_that_waits_for_a_lock_queues_again_when_its_lease_is_lost() -> None:
+async def test_lock_waiter_requeues_after_losing_lease() -> None:
     granted = Answer({"lease": 7, "ttl_ms": 3_600_000, "revision": 1}, 201)
     locked = Answer({"key": "k", "fencing_token": 9, "revision": 9})
     async with Stub([granted, "hangs", granted, locked]) as node:
@@ -78,7 +80,7 @@ async def test_a_thread_that_waits_for_a_lock_queues_again_when_its_lease_is_los
             assert await waiting == 9
 
 
-async def test_closing_a_client_takes_its_waiting_thread_out_of_the_queue() -> None:
+async def test_client_close_aborts_lock_wait_and_revokes_lease() -> None:
     granted = Answer({"lease": 7, "ttl_ms": 3_600_000, "revision": 1}, 201)
     async with Stub([granted, "hangs", Answer({"deleted": 1, "revision": 2})]) as node:
         client = Client(node.url, timeout=3600, learn=False)

@@ -1,4 +1,4 @@
-"""Clients with TLS: certificates on both sides, and clear errors where they don't fit."""
+"""Tests for client TLS: node and client certificates, and the errors for misconfigurations."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def node(loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch) -> Iterator[R
 
 @pytest.fixture
 def plain(loop_thread: LoopThread) -> Iterator[RestNode]:
-    """Without TLS."""
+    """A node without TLS."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(RestNode, "certificates", None)
         node = RestNode(loop_thread)
@@ -59,13 +59,13 @@ def url(node: RestNode, scheme: str = "https") -> str:
 
 
 def users_of(node: RestNode) -> list[str]:
-    """The names of the connected clients."""
+    """Return the certificate common names of the connected clients."""
     assert node._server is not None
     transports = node._server.connections._transports.values()
     return [get_common_name(transport.get_extra_info("peercert")) for transport in transports]
 
 
-def test_a_client_with_its_ca(node: RestNode) -> None:
+def test_client_and_pickled_copy_connect_with_only_ca_file(node: RestNode) -> None:
     with raftkv.Client(url(node), ca=OWN_CA, timeout=DEADLINE_S, learn=False) as client:
         client.put("a", b"v" * 3000)
         item = client.get("a")
@@ -76,8 +76,9 @@ def test_a_client_with_its_ca(node: RestNode) -> None:
             assert copy.get("a") == item
 
 
-def test_a_client_with_a_certificate(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Given in the environment."""
+def test_client_presents_certificate_from_environment(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     alice = user_files()
     for name, path in (("CA", alice.ca), ("CERT", alice.certificate), ("CERT_KEY", alice.key)):
         monkeypatch.setenv(f"RAFTKV_{name}", str(path))
@@ -86,7 +87,9 @@ def test_a_client_with_a_certificate(node: RestNode, monkeypatch: pytest.MonkeyP
         assert users_of(node) == ["alice"]
 
 
-def test_what_does_not_fit_is_said(node: RestNode, plain: RestNode, tmp_path: Path) -> None:
+def test_tls_misconfiguration_is_explained_and_write_is_not_applied(
+    node: RestNode, plain: RestNode, tmp_path: Path
+) -> None:
     other = ca("another").issue_user_cert("mallory")
     alice = user_files()
     cases = [
@@ -123,7 +126,7 @@ def test_what_does_not_fit_is_said(node: RestNode, plain: RestNode, tmp_path: Pa
         raftkv.Client(url(node), key="alice.key")
 
 
-def test_an_untrusted_ca_is_not_taken_for_a_stopped_cluster(node: RestNode) -> None:
+def test_untrusted_ca_is_reported_before_unreachable_endpoints(node: RestNode) -> None:
     dead = "https://127.0.0.1:1"
     other = str(ca("another").path)
     with (
@@ -140,18 +143,21 @@ def test_an_untrusted_ca_is_not_taken_for_a_stopped_cluster(node: RestNode) -> N
     assert status.stderr.startswith(f"Error: {url(node)}: the node's certificate is rejected: ")
 
 
-async def test_a_rejected_certificate_is_not_tried_until_the_timeout(node: RestNode) -> None:
+async def test_rejected_client_certificate_raises_bad_endpoint(node: RestNode) -> None:
+    """Otherwise the request would be retried until the timeout."""
     other = ca("another").issue_user_cert("mallory")
     async with raftkv.AsyncClient(url(node), ca=OWN_CA, cert=other.certificate, key=other.key) as client:
         with pytest.raises(BadEndpoint, match="rejects this client's certificate"):
             await client._executor.sender.send_http_request(Request("GET", "/livez"), url(node), DEADLINE_S)
 
 
-def test_the_port_for_nodes_is_recognized(loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It requires a certificate."""
-    demanding = certificates()
-    demanding.current = replace(demanding.current, client_port=demanding.current.peer_port)
-    monkeypatch.setattr(RestNode, "certificates", demanding)
+def test_connecting_to_peer_port_reports_that_port_is_for_nodes(
+    loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The peer port requires a client certificate."""
+    contexts = certificates()
+    contexts.current = replace(contexts.current, client_port=contexts.current.peer_port)
+    monkeypatch.setattr(RestNode, "certificates", contexts)
     with (
         closing(RestNode(loop_thread)) as node,
         raftkv.Client(url(node), ca=OWN_CA, timeout=DEADLINE_S) as client,
@@ -160,25 +166,25 @@ def test_the_port_for_nodes_is_recognized(loop_thread: LoopThread, monkeypatch: 
         client.put("a", "1")
 
 
-def test_an_expired_certificate_is_not_blamed_on_the_wrong_ca() -> None:
+def test_expired_certificate_error_mentions_local_clock() -> None:
     error = ssl.SSLCertVerificationError()
-    error.verify_code, error.verify_message = 10, "certificate has expired"
+    error.verify_code = 10
+    error.verify_message = "certificate has expired"
     assert describe_tls_error(error).endswith("this machine's clock")
 
 
-def test_replaced_files_are_used(node: RestNode, tmp_path: Path) -> None:
-    """For the next connection, in a program that runs for long."""
-    own = tmp_path / "ca.crt"
-    shutil.copy(ca("another").path, own)
-    with raftkv.Client(url(node), ca=own, learn=False, timeout=1) as client:
+def test_replaced_ca_file_is_used_for_next_connection(node: RestNode, tmp_path: Path) -> None:
+    ca_path = tmp_path / "ca.crt"
+    shutil.copy(ca("another").path, ca_path)
+    with raftkv.Client(url(node), ca=ca_path, learn=False, timeout=1) as client:
         with pytest.raises(raftkv.Unreachable):
             client.put("a", "1")
-        shutil.copy(OWN_CA, own)
+        shutil.copy(OWN_CA, ca_path)
         client.put("a", "1", timeout=DEADLINE_S)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
-def test_under_gevent_a_connection_outlasts_its_handshake_and_closing_frees_all(node: RestNode) -> None:
+def test_tls_calls_succeed_under_gevent_and_close_frees_file_descriptors(node: RestNode) -> None:
     program = """if True:
         from gevent import monkey; monkey.patch_all()
         import gevent, os, sys, time, raftkv
@@ -193,5 +199,5 @@ def test_under_gevent_a_connection_outlasts_its_handshake_and_closing_frees_all(
                 time.sleep(0.01)
         """
     command = [sys.executable, "-c", program, url(node), str(OWN_CA)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-    assert (done.returncode, done.stderr) == (0, "")
+    result = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert (result.returncode, result.stderr) == (0, "")

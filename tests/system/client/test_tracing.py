@@ -1,4 +1,4 @@
-"""OpenTelemetry's standard instrumentations see the requests of both clients."""
+"""Tests that OpenTelemetry's standard instrumentations trace the requests of both clients."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from tests.support.waiting import DEADLINE_S
 def provider() -> Iterator[TracerProvider]:
     provider = TracerProvider()
     instrumentors = (URLLib3Instrumentor(), AioHttpClientInstrumentor())
-    for each in instrumentors:
-        each.instrument(tracer_provider=provider)
+    for instrumentor in instrumentors:
+        instrumentor.instrument(tracer_provider=provider)
     yield provider
-    for each in instrumentors:
-        each.uninstrument()
+    for instrumentor in instrumentors:
+        instrumentor.uninstrument()
 
 
 async def with_asyncio(url: str, **options: Any) -> None:
@@ -44,7 +44,7 @@ async def blocking(url: str, **options: Any) -> None:
 
 
 @pytest.mark.parametrize("put", [with_asyncio, blocking])
-async def test_each_attempt_is_a_span_of_the_callers_trace(
+async def test_each_attempt_is_child_span_of_caller_and_contains_no_secrets(
     provider: TracerProvider, put: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG, "opentelemetry")
@@ -66,7 +66,7 @@ async def test_each_attempt_is_a_span_of_the_callers_trace(
 
 
 @pytest.mark.parametrize("is_blocking", [False, True])
-async def test_calls_keep_their_spans_although_a_socket_is_open(
+async def test_sampled_calls_get_spans_even_when_websocket_is_open(
     provider: TracerProvider, node: RestNode, is_blocking: bool
 ) -> None:
     exporter = InMemorySpanExporter()

@@ -1,4 +1,4 @@
-"""The transports on aiohttp and urllib3: requests, responses, and which connections they reuse."""
+"""Tests for the aiohttp and urllib3 transports: framing, errors, timeouts and connection reuse."""
 
 from __future__ import annotations
 
@@ -42,10 +42,12 @@ SHORT_S = 0.2  # a timeout that must expire
     ],
     ids=["length", "continue", "until closed", "304", "chunked"],
 )
-async def test_responses(exchange: Exchange, pieces: tuple[bytes, ...], body: bytes) -> None:
+async def test_request_is_encoded_and_response_body_is_read_for_each_framing(
+    exchange: Exchange, pieces: tuple[bytes, ...], body: bytes
+) -> None:
     async with server(*pieces) as (url, heads):
-        status, headers, found = await exchange(GET, url, DEADLINE_S)
-        assert (status in (200, 304), found) == (True, body)
+        status, headers, received_body = await exchange(GET, url, DEADLINE_S)
+        assert (status in (200, 304), received_body) == (True, body)
         assert all(name.islower() for name in headers)
         host = url.removeprefix("http://").encode()
         assert heads == [b"GET /v1/kv/k?prefix=%FF%2F HTTP/1.1\r\nHost: " + host + b"\r\nX: y\r\n\r\n"]
@@ -64,7 +66,7 @@ async def test_responses(exchange: Exchange, pieces: tuple[bytes, ...], body: by
     ],
     ids=str,
 )
-async def test_what_is_no_complete_response(
+async def test_missing_truncated_or_non_http_response_raises_no_response(
     exchange: Exchange, pieces: tuple[bytes, ...], reason: str
 ) -> None:
     async with server(*pieces) as (url, _):
@@ -81,7 +83,7 @@ async def times_out(exchange: Exchange, url: str) -> bool:
     return was_sent
 
 
-async def test_a_node_that_hangs(exchange: Exchange) -> None:
+async def test_request_and_stream_time_out_when_node_hangs(exchange: Exchange) -> None:
     head = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n"
     for pieces in ((), (head,)):
         async with server(*pieces, hangs=True) as (url, heads):
@@ -94,14 +96,14 @@ async def test_a_node_that_hangs(exchange: Exchange) -> None:
             await response.read()
 
 
-async def test_a_large_body_may_be_rejected_before_it_is_read(exchange: Exchange) -> None:
+async def test_early_rejection_is_received_while_large_body_is_unread(exchange: Exchange) -> None:
     rejected = b"HTTP/1.1 413 Content Too Large\r\nContent-Length: 2\r\n\r\nno"
     async with server(rejected, reads=False) as (url, _):
         put = Request("PUT", "/v1/kv/k", body=b"x" * (32 << 20))
         assert (await exchange(put, url, DEADLINE_S))[::2] == (413, b"no")
 
 
-async def test_a_large_body_is_sent_completely(exchange: Exchange) -> None:
+async def test_large_body_is_sent_completely(exchange: Exchange) -> None:
     body = bytes(range(256)) * (32 << 10)
 
     async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -114,7 +116,7 @@ async def test_a_large_body_is_sent_completely(exchange: Exchange) -> None:
         assert (await exchange(Request("PUT", "/", body=body), url, DEADLINE_S))[2] == body
 
 
-async def test_the_timeout_is_for_the_whole_response(exchange: Exchange) -> None:
+async def test_endless_100_continue_responses_do_not_extend_timeout(exchange: Exchange) -> None:
     async def endless(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError):
             while True:
@@ -129,7 +131,7 @@ async def test_the_timeout_is_for_the_whole_response(exchange: Exchange) -> None
             await asyncio.wait_for(ended.wait(), DEADLINE_S)
 
 
-async def test_a_connection_that_is_made_too_late() -> None:
+async def test_connection_established_after_deadline_raises_request_not_sent() -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as listening,
         pytest.raises(RequestNotSent, match="no connection in time"),
@@ -137,10 +139,10 @@ async def test_a_connection_that_is_made_too_late() -> None:
         await blocking(GET, f"http://127.0.0.1:{listening.getsockname()[1]}", 1e-9)
 
 
-async def test_a_request_is_sent_once_and_directly(
+async def test_loopback_request_is_not_retried_redirected_or_proxied(
     exchange: Exchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The libraries would repeat it, follow a redirect, or use a proxy for this machine."""
+    """The HTTP libraries would do these things by default."""
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
     put = Request("PUT", "/v1/kv/k")
     async with server() as (url, heads):
@@ -152,7 +154,7 @@ async def test_a_request_is_sent_once_and_directly(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems may refuse the connection")
-async def test_a_node_that_accepts_no_connection(exchange: Exchange) -> None:
+async def test_connect_timeout_raises_request_not_sent(exchange: Exchange) -> None:
     """Linux ignores new connections while the listener's queue is full."""
     with socket.create_server(("127.0.0.1", 0), backlog=0) as listening:
         host, port = listening.getsockname()
@@ -161,7 +163,7 @@ async def test_a_node_that_accepts_no_connection(exchange: Exchange) -> None:
     assert (type(caught.value), str(caught.value)) == (RequestNotSent, "no connection in time")
 
 
-def test_connecting_ends_with_the_client() -> None:
+def test_closing_blocking_transport_aborts_pending_handshake() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:
         with pytest.raises(RequestNotSent, match="no connection in time"):
             asyncio.run(blocking(GET, f"https://127.0.0.1:{listening.getsockname()[1]}", SHORT_S))
@@ -170,16 +172,16 @@ def test_connecting_ends_with_the_client() -> None:
             while True:
                 with listening.accept()[0] as accepted:
                     accepted.settimeout(DEADLINE_S)
-                    while accepted.recv(4096):  # the client's part of the handshake, and then its end
+                    while accepted.recv(4096):  # the ClientHello, then EOF
                         pass
 
 
-async def test_closing_does_not_wait_for_the_node_to_end_tls() -> None:
+async def test_close_does_not_wait_for_tls_shutdown_from_node() -> None:
     """The event loop may end right afterwards, and then nothing would close the socket."""
     files = node_files()
     tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     tls.load_cert_chain(files.certificate, files.key)
-    exchanges = HttpSession(
+    session = HttpSession(
         EventLoopRuntime(), AiohttpTransport(), lambda: ssl.create_default_context(cafile=files.ca)
     )
 
@@ -192,17 +194,19 @@ async def test_closing_does_not_wait_for_the_node_to_end_tls() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:
         url = f"https://127.0.0.1:{listening.getsockname()[1]}"
         accepted, response = await asyncio.gather(
-            asyncio.to_thread(begin_stream), exchanges.open_stream(GET, url, headers_timeout_s=DEADLINE_S)
+            asyncio.to_thread(begin_stream), session.open_stream(GET, url, headers_timeout_s=DEADLINE_S)
         )
     response.close()
-    await exchanges.close()
+    await session.close()
     with accepted:
         accepted.settimeout(DEADLINE_S)
         while accepted.recv(4096):  # NB: this blocks the event loop
             pass
 
 
-async def test_host_names(exchange: Exchange, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unknown_refusing_and_slowly_resolving_hosts_raise_distinct_errors(
+    exchange: Exchange, monkeypatch: pytest.MonkeyPatch
+) -> None:
     ended = threading.Event()
 
     def look_up(host: str | bytes, *_: object, **__: object) -> list[object]:
@@ -222,12 +226,12 @@ async def test_host_names(exchange: Exchange, monkeypatch: pytest.MonkeyPatch) -
     ended.set()
 
 
-async def test_no_connection(exchange: Exchange) -> None:
+async def test_refused_connection_raises_bad_endpoint(exchange: Exchange) -> None:
     with pytest.raises(BadEndpoint, match="connection refused"):
         await exchange(GET, "http://localhost:1", DEADLINE_S)
 
 
-async def test_a_header_can_not_smuggle_another(exchange: Exchange) -> None:
+async def test_header_with_newline_is_rejected_without_leaking_value(exchange: Exchange) -> None:
     async with server() as (url, _):
         with pytest.raises(BadRequest, match="control characters"):
             await exchange(GET._replace(headers={"X": "a\r\nY: b"}), url, DEADLINE_S)
@@ -237,7 +241,7 @@ async def test_a_header_can_not_smuggle_another(exchange: Exchange) -> None:
 
 
 @pytest.mark.parametrize("trailer", [b"", b"Expires: 0\r\nX: y\r\n"], ids=["none", "trailer"])
-async def test_the_next_response_begins_after_a_chunked_one(trailer: bytes) -> None:
+async def test_connection_is_reused_after_chunked_response(trailer: bytes) -> None:
     connected = 0
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -257,8 +261,8 @@ async def test_the_next_response_begins_after_a_chunked_one(trailer: bytes) -> N
     listening.close()
 
 
-async def test_repeatable_requests_reuse_a_connection() -> None:
-    """... unless the node has closed it, or is about to."""
+async def test_only_repeatable_requests_reuse_open_connections() -> None:
+    """A connection isn't reused if the node has closed it, or is about to."""
     served = list[int]()  # number of requests on each connection
     ended = list[asyncio.Event]()
 
@@ -270,7 +274,7 @@ async def test_repeatable_requests_reuse_a_connection() -> None:
             while b"close" not in await reader.readuntil(b"\r\n\r\n"):
                 served[number] += 1
                 if served[number] == 3:
-                    break  # as a node that stops: without a response
+                    break  # close without a response, like a stopping node
                 last = b"Connection: close\r\n" if number == 1 else b""
                 writer.write(b"HTTP/1.1 200 OK\r\n" + last + b"Content-Length: 2\r\n\r\nok")
             else:
@@ -289,17 +293,17 @@ async def test_repeatable_requests_reuse_a_connection() -> None:
                     await connections.fetch(GET, url, DEADLINE_S)
             assert (await connections.fetch(GET, url, DEADLINE_S))[::2] == (200, b"ok")
             assert served == expected
-        once = GET._replace(repeatable=False)
-        assert (await connections.fetch(once, url, DEADLINE_S))[::2] == (200, b"ok")
+        non_repeatable = GET._replace(repeatable=False)
+        assert (await connections.fetch(non_repeatable, url, DEADLINE_S))[::2] == (200, b"ok")
         assert served == [3, 1, 1, 0]
         both = (connections.fetch(GET, url, DEADLINE_S) for _ in range(2))
         assert [reply[2] for reply in await asyncio.gather(*both)] == [b"ok", b"ok"]
         assert served == [3, 1, 2, 0, 1]
         await connections.close()
-        await asyncio.gather(*(each.wait() for each in ended))
+        await asyncio.gather(*(event.wait() for event in ended))
 
 
-async def test_an_idle_connection_is_closed_when_the_node_closes_it() -> None:
+async def test_client_closes_idle_connection_on_eof_from_node() -> None:
     closed = asyncio.Event()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -319,8 +323,8 @@ async def test_an_idle_connection_is_closed_when_the_node_closes_it() -> None:
 
 
 @pytest.mark.parametrize("method", ["PUT", "GET"])
-async def test_a_node_that_dies_on_a_reused_connection(method: str) -> None:
-    """It may have applied a write, so the request isn't sent again here."""
+async def test_node_dying_on_reused_connection_raises_idle_connection_closed(method: str) -> None:
+    """The node may have applied a write, so the transport doesn't resend the request."""
 
     async def answer_once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         listening.close()
@@ -338,32 +342,32 @@ async def test_a_node_that_dies_on_a_reused_connection(method: str) -> None:
     await connections.close()
 
 
-def test_a_socket_stays_open_while_it_is_checked_for_reuse(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another thread may close the client at that moment."""
+def test_socket_close_is_deferred_during_reuse_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another thread may close the client during the check."""
     ours, theirs = socket.socketpair()
-    kept = urllib3_transport._HttpClientSocket(ours)
+    pooled = urllib3_transport._HttpClientSocket(ours)
     was_open = list[bool]()
 
     def close_meanwhile(*_: object) -> bool:
-        kept.abort()
+        pooled.abort()
         was_open.append(ours.fileno() >= 0)
         return True
 
     monkeypatch.setattr(urllib3_transport, "wait_for_read", close_meanwhile)
 
     async def check() -> bool:
-        return kept.is_reusable
+        return pooled.is_reusable
 
     with theirs:
         assert not ThreadRuntime().run(check())
     assert (was_open, ours.fileno()) == ([True], -1)
 
 
-def test_a_connection_that_nothing_refers_to_is_closed_without_a_warning() -> None:
-    own, other = socket.socketpair()
-    with other:
-        cycle: list[object] = [InterruptibleSocket(own)]
+def test_garbage_collected_socket_is_closed_without_warning() -> None:
+    local, remote = socket.socketpair()
+    with remote:
+        cycle: list[object] = [InterruptibleSocket(local)]
         cycle.append(cycle)
-        del own, cycle
+        del local, cycle
         gc.collect()
-        assert other.recv(1) == b""
+        assert remote.recv(1) == b""

@@ -1,4 +1,4 @@
-"""In uWSGI's master, a client avoids threads of its own. ``scripts/e2e web-servers`` has the real one."""
+"""Tests that the client avoids threads in uWSGI's master. ``scripts/e2e web-servers`` runs real uWSGI."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def master(raftkv_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setitem(sys.modules, "uwsgi", SimpleNamespace(masterpid=os.getpid))
 
 
-def test_a_view_and_its_callback_need_no_thread(
+def test_view_and_callback_start_no_thread_in_uwsgi_master(
     raftkv_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started: list[Callable[[], object]] = []
@@ -35,7 +35,7 @@ def test_a_view_and_its_callback_need_no_thread(
         assert (view.value("resting/a"), calls, started) == (b"1", [["resting/a"]], [])
 
 
-def test_a_view_follows_its_keys_if_the_program_waits_for_that(raftkv_cluster: LocalCluster) -> None:
+def test_view_catches_up_on_wait_for_in_uwsgi_master(raftkv_cluster: LocalCluster) -> None:
     with raftkv_cluster.client(timeout=DEADLINE_S) as client, client.view("awaited/") as view:
         assert not view.is_current
         view.wait_for(client.put("awaited/a", "1").revision, DEADLINE_S)

@@ -1,4 +1,4 @@
-"""The WebSockets of both clients, on real sockets. ``AsyncClient`` has more tests in virtual time."""
+"""Tests for both clients' WebSockets over real sockets. ``AsyncClient`` has more tests in virtual time."""
 
 from __future__ import annotations
 
@@ -71,7 +71,9 @@ async def client(relay: Relay) -> AsyncIterator[Any]:
         yield client
 
 
-async def test_keys_and_values_of_any_kind_arrive(relay: Relay, client: Any) -> None:
+async def test_unusual_keys_use_websocket_and_large_values_fall_back_to_http(
+    relay: Relay, client: Any
+) -> None:
     for key in ("a/../b c//#?%", "..", "\udcff"):
         await client.put(key, bytes(MAX_CALL_BYTES // 2), content_type="image/png")
         item = await client.get(key)
@@ -83,23 +85,23 @@ async def test_keys_and_values_of_any_kind_arrive(relay: Relay, client: Any) -> 
 
 
 @pytest.mark.parametrize("name", IMPOSTORS)
-async def test_only_the_first_message_of_a_node_opens_a_socket(relay: Relay, name: str) -> None:
+async def test_calls_stay_on_http_when_websocket_server_is_not_node(relay: Relay, name: str) -> None:
     relay.impostor = IMPOSTORS[name]
     async with opened(Client, relay.url) as client:
         assert [(await client.increment("n")).value for _ in range(8)] == list(range(1, 9))
         assert len(relay.requests) == 8
         assert relay.handshakes
 
-        async def is_given_up() -> bool:
+        async def is_socket_closed() -> bool:
             await client.get("n")
             return not relay.sockets
 
         if "silence" not in name and "text" not in name:
-            await until(is_given_up)
+            await until(is_socket_closed)
 
 
 @pytest.mark.parametrize("fault", ["closed while idle", "closed after the write", "dropped"])
-async def test_a_broken_socket_fails_no_call(
+async def test_write_is_applied_once_and_client_reconnects_when_websocket_breaks(
     node: RestNode, relay: Relay, client: Any, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     (link,) = relay.sockets
@@ -118,7 +120,10 @@ async def test_a_broken_socket_fails_no_call(
     await relay.warm_up(lambda: client.get("n"))
 
 
-async def test_a_late_answer_reaches_no_other_call(node: RestNode, relay: Relay, client: Any) -> None:
+async def test_timed_out_write_has_unknown_outcome_and_closes_websocket(
+    node: RestNode, relay: Relay, client: Any
+) -> None:
+    """Otherwise a late response could reach another call."""
     relay.sockets[0].loses_answers = True
     with pytest.raises(Unreachable, match="no response in time") as raised:
         await client.put("k", "v", timeout=0.45)
@@ -126,7 +131,9 @@ async def test_a_late_answer_reaches_no_other_call(node: RestNode, relay: Relay,
     await until(lambda: not relay.sockets)
 
 
-async def test_a_wait_holds_up_no_call_and_closing_ends_it(node: RestNode, relay: Relay, client: Any) -> None:
+async def test_lock_wait_does_not_block_other_calls_and_is_aborted_by_close(
+    node: RestNode, relay: Relay, client: Any
+) -> None:
     holder, waiter = [(await client.grant(600)).lease for _ in range(2)]
     await asyncio.to_thread(client.blocking.locks.acquire, "door", holder)
     await until(lambda: node.is_idle)
@@ -150,7 +157,7 @@ def has_ipv6() -> bool:
 
 @BOTH
 @pytest.mark.parametrize("host", ["localhost", "::1"])
-async def test_an_endpoint_may_have_a_name_or_ipv6_and_a_prefix(
+async def test_websocket_connects_to_host_name_or_ipv6_endpoint_with_path_prefix(
     node: RestNode, kind: type, host: str
 ) -> None:
     if host == "::1" and not has_ipv6():
@@ -170,15 +177,17 @@ def secured(monkeypatch: pytest.MonkeyPatch) -> Iterator[RestNode]:
 
 
 @BOTH
-async def test_a_socket_has_the_current_certificate(secured: RestNode, kind: type, tmp_path: Path) -> None:
-    async def is_carried() -> bool:
+async def test_websocket_reconnects_with_replaced_client_certificate(
+    secured: RestNode, kind: type, tmp_path: Path
+) -> None:
+    async def uses_websocket() -> bool:
         before = carried.count
         await client.put("k", "v")
         return carried.count > before
 
     def users() -> set[str]:
         transports = secured.loop.call(lambda: list(secured._server.connections._transports.values()))
-        return {get_common_name(each.get_extra_info("peercert")) for each in transports}
+        return {get_common_name(transport.get_extra_info("peercert")) for transport in transports}
 
     files = {"cert": tmp_path / "user.crt", "key": tmp_path / "user.key"}
     async with opened(kind, secured.url, ca=user_files().ca, **files) as client:
@@ -186,16 +195,18 @@ async def test_a_socket_has_the_current_certificate(secured: RestNode, kind: typ
         for name in ("alice", "bob"):
             shutil.copy(user_files(name).certificate, files["cert"])
             shutil.copy(user_files(name).key, files["key"])
-            assert not await is_carried()
-            await until(is_carried)
+            assert not await uses_websocket()
+            await until(uses_websocket)
             assert name in users()
 
 
 @pytest.mark.parametrize(
     "new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"]
 )
-def test_each_event_loop_gets_a_socket_and_closes_it(secured: RestNode, new_loop: Callable[[], Any]) -> None:
-    async def is_carried() -> bool:
+def test_each_event_loop_opens_and_closes_own_websocket(
+    secured: RestNode, new_loop: Callable[[], Any]
+) -> None:
+    async def uses_websocket() -> bool:
         before = carried.count
         await client.put("k", "v")
         return carried.count > before
@@ -204,12 +215,12 @@ def test_each_event_loop_gets_a_socket_and_closes_it(secured: RestNode, new_loop
     carried = CarriedCalls(client)
     for _ in range(3):
         with asyncio.Runner(loop_factory=new_loop) as runner:
-            runner.run(until(is_carried))
+            runner.run(until(uses_websocket))
         secured.wait_for_no_connections()
     gc.collect()
 
 
-def test_event_loops_for_one_call_each_do_not_keep_opening_sockets(node: RestNode) -> None:
+def test_single_call_event_loops_do_not_keep_opening_websockets(node: RestNode) -> None:
     client = AsyncClient(node.url, timeout=DEADLINE_S, learn=False)
     with mock.patch.object(loop_websockets, "SansIoWebSocket", wraps=SansIoWebSocket) as opened_sockets:
         for _ in range(5):
@@ -217,7 +228,7 @@ def test_event_loops_for_one_call_each_do_not_keep_opening_sockets(node: RestNod
     assert opened_sockets.call_count <= 1
 
 
-def test_a_client_that_is_garbage_closes_its_sockets_without_a_warning(node: RestNode) -> None:
+def test_garbage_collected_client_closes_websockets_without_warning(node: RestNode) -> None:
     cycle: list[Any] = [Client(node.url, timeout=DEADLINE_S, learn=False)]
     cycle += [cycle, CarriedCalls(cycle[0])]
     block_until(lambda: cycle[0].put("k", "v") and cycle[2].count)
@@ -226,7 +237,7 @@ def test_a_client_that_is_garbage_closes_its_sockets_without_a_warning(node: Res
     node.wait_for_no_connections()
 
 
-# -- in programs of their own --------------------------------------------------------------------------------
+# -- Tests in a subprocess --
 
 BEGINNING = """
 import asyncio, gc, os, signal, socket, sys, threading, time
@@ -252,7 +263,7 @@ GEVENT = pytest.mark.parametrize(
 
 
 def run(node: RestNode, program: str, patch: str = "") -> None:
-    """It must end by itself, with nothing to say."""
+    """Run the program, and assert that it succeeds without output."""
     command = [
         sys.executable,
         "-Walways::ResourceWarning",
@@ -260,7 +271,7 @@ def run(node: RestNode, program: str, patch: str = "") -> None:
         patch + BEGINNING + dedent(program),
         node.url,
     ]
-    done = subprocess.run(
+    result = subprocess.run(
         command,
         cwd=Path(__file__).parents[3],
         capture_output=True,
@@ -268,11 +279,11 @@ def run(node: RestNode, program: str, patch: str = "") -> None:
         timeout=DEADLINE_S,
         check=False,
     )
-    assert (done.returncode, done.stdout, done.stderr) == (0, "", ""), done.stderr
+    assert (result.returncode, result.stdout, result.stderr) == (0, "", ""), result.stderr
 
 
-def test_no_call_imports_what_a_socket_needs(node: RestNode) -> None:
-    """A fork or a signal handler could find the module half done."""
+def test_calls_do_not_import_websocket_modules_lazily(node: RestNode) -> None:
+    """A forked child or a signal handler could see a partially initialized module."""
     program = """
         async def main():
             async with raftkv.AsyncClient(sys.argv[1], timeout=600, learn=False) as other:
@@ -290,7 +301,7 @@ def test_no_call_imports_what_a_socket_needs(node: RestNode) -> None:
 
 
 @GEVENT
-def test_many_threads_need_few_files_and_each_write_is_applied_once(node: RestNode, patch: str) -> None:
+def test_many_threads_share_few_sockets_and_each_write_is_applied_once(node: RestNode, patch: str) -> None:
     program = """
         from raftkv.client.http import limits
         from raftkv.client.http.websocket import blocking_websockets
@@ -319,7 +330,7 @@ def test_many_threads_need_few_files_and_each_write_is_applied_once(node: RestNo
 
 
 @GEVENT
-def test_a_child_opens_sockets_of_its_own(node: RestNode, patch: str) -> None:
+def test_forked_child_opens_own_websocket_and_leaves_parent_connected(node: RestNode, patch: str) -> None:
     program = """
         def count():
             warm_up()
@@ -348,7 +359,7 @@ def test_a_child_opens_sockets_of_its_own(node: RestNode, patch: str) -> None:
     run(node, program, patch)
 
 
-def test_a_signal_handler_may_make_calls_and_ctrl_c_ends_a_wait(node: RestNode) -> None:
+def test_calls_in_signal_handler_and_after_ctrl_c_get_their_own_responses(node: RestNode) -> None:
     program = """
         from raftkv.client.http import sockets
 
@@ -381,7 +392,7 @@ def test_a_signal_handler_may_make_calls_and_ctrl_c_ends_a_wait(node: RestNode) 
     run(node, program)
 
 
-def test_each_call_of_a_full_lane_gets_a_socket(node: RestNode) -> None:
+def test_websocket_pool_grows_to_maximum_number_of_concurrent_calls(node: RestNode) -> None:
     program = """
         from raftkv.client.http.admission import MAX_HTTP_CALLS
         from raftkv.client.requests import Request

@@ -1,4 +1,4 @@
-"""How the WebSocket of ``AsyncClient`` resolves its endpoint."""
+"""Tests for host name resolution in the WebSocket pool of ``AsyncClient``."""
 
 from __future__ import annotations
 

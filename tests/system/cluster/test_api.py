@@ -1,4 +1,4 @@
-"""All documented requests for keys, ranges and transactions, sent to all nodes of a real cluster in turn."""
+"""Tests for the REST API's keys, ranges and transactions, sent round-robin to a real cluster's nodes."""
 
 from __future__ import annotations
 
@@ -25,13 +25,15 @@ class Api:
         """Check the status. Return the JSON document, or the body."""
         self._requests += 1
         node = self._cluster.nodes[self._requests % len(self._cluster.nodes)]
-        async with self._cluster.session.request(method, node.url + path, headers=headers, **body) as answer:
-            raw = await answer.read()
-            assert answer.status == status, (method, path, raw)
-            return await answer.json(content_type=None) if "json" in answer.content_type else raw
+        async with self._cluster.session.request(
+            method, node.url + path, headers=headers, **body
+        ) as response:
+            raw = await response.read()
+            assert response.status == status, (method, path, raw)
+            return await response.json(content_type=None) if "json" in response.content_type else raw
 
 
-async def test_documented_requests(tmp_path: Path) -> None:
+async def test_key_range_and_txn_requests_get_documented_responses_across_nodes(tmp_path: Path) -> None:
     async with running(tmp_path, options=["--quota-bytes", str(QUOTA_BYTES)]) as cluster:
         api = Api(cluster)
         await keys_and_conditions(api)
@@ -84,8 +86,8 @@ async def ranges_and_old_revisions(api: Api) -> None:
     assert deleted == {"deleted": 3, "revision": first["revision"] + 2}
     before = await api("GET", f"/v1/kv?prefix=r/&revision={first['revision']}&count=true&limit=0", 200)
     assert before["count"] == 4
-    done = await api("POST", "/v1/compact", 200, json={"revision": deleted["revision"]})
-    assert done == {"compacted": deleted["revision"], "revision": deleted["revision"]}
+    compaction = await api("POST", "/v1/compact", 200, json={"revision": deleted["revision"]})
+    assert compaction == {"compacted": deleted["revision"], "revision": deleted["revision"]}
     gone = await api("GET", f"/v1/kv/r/a?revision={first['revision']}", 410)
     assert (gone["code"], gone["oldest"]) == ("compacted", deleted["revision"])
 
@@ -97,13 +99,13 @@ async def transactions_and_batches(api: Api) -> None:
         "else": [{"get": {"key": "from"}}],
     }
     await api("PUT", "/v1/kv/from", 201, data=b"5")
-    done = await api("POST", "/v1/txn", 200, json=move)
-    assert done["succeeded"]
-    assert [each["increment"]["value"] for each in done["results"]] == [0, 5]
-    other = await api("POST", "/v1/txn", 200, json=move)
-    assert not other["succeeded"]
-    assert other["results"][0]["get"]["item"]["value"] == "0"
-    assert other["revision"] == done["revision"]
+    succeeded = await api("POST", "/v1/txn", 200, json=move)
+    assert succeeded["succeeded"]
+    assert [result["increment"]["value"] for result in succeeded["results"]] == [0, 5]
+    failed = await api("POST", "/v1/txn", 200, json=move)
+    assert not failed["succeeded"]
+    assert failed["results"][0]["get"]["item"]["value"] == "0"
+    assert failed["revision"] == succeeded["revision"]
     operations = [{"put": {"key": f"batch/{n}", "value": str(n)}} for n in range(100)]
     batch = await api("POST", "/v1/batch", 200, json={"ops": [*operations, {"delete": {"prefix": "batch/"}}]})
     assert batch["results"][-1] == {"delete": {"deleted": 100}}
@@ -112,11 +114,13 @@ async def transactions_and_batches(api: Api) -> None:
 
 
 async def idempotency_keys(api: Api) -> None:
-    """The same request, sent to all nodes at once, is applied once."""
+    """Check that a request that is sent to all nodes concurrently is applied once."""
     headers = {"Idempotency-Key": "7b0c-once"}
-    same = {"then": [{"increment": {"key": "once"}}]}
-    answers = [api("POST", "/v1/txn", 200, json=same, headers=headers) for _ in range(6)]
-    assert {answer["results"][0]["increment"]["value"] for answer in await asyncio.gather(*answers)} == {1}
+    txn = {"then": [{"increment": {"key": "once"}}]}
+    requests = [api("POST", "/v1/txn", 200, json=txn, headers=headers) for _ in range(6)]
+    assert {response["results"][0]["increment"]["value"] for response in await asyncio.gather(*requests)} == {
+        1
+    }
     reused = await api("DELETE", "/v1/kv/once", 422, headers=headers)
     assert (reused["code"], reused["outcome"]) == ("token_reused", "not_applied")
 
@@ -132,13 +136,13 @@ async def a_full_store(api: Api) -> None:
     await api("PUT", "/v1/kv/big", 201, data=b"v" * (QUOTA_BYTES * 9 // 10))
     for _ in range(3):  # a node counts only data that it has applied
         await api("GET", "/v1/kv/big", 200)
-    refused = await api("PUT", "/v1/kv/more", 507, data=b"v" * (QUOTA_BYTES // 10))
-    assert refused["code"] == "quota_exceeded"
+    rejection = await api("PUT", "/v1/kv/more", 507, data=b"v" * (QUOTA_BYTES // 10))
+    assert rejection["code"] == "quota_exceeded"
     await api("DELETE", "/v1/kv/big", 200)
     await api("PUT", "/v1/kv/more", 201, data=b"v" * (QUOTA_BYTES // 10))
 
 
-async def test_the_work_budget_is_that_of_the_node_that_is_asked(tmp_path: Path) -> None:
+async def test_work_budget_of_receiving_node_decides_whether_write_is_accepted(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         strict, usual, large = cluster.nodes
         for node, options in (

@@ -1,4 +1,4 @@
-"""The archives of real nodes: they survive kill -9, and a node that was away fetches what it has missed."""
+"""Tests for the history archive on real nodes: kill -9, backfill after downtime, and eviction."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ LARGE = "x" * 300_000  # fills a block of the history in memory
 
 
 async def check(cluster: Cluster, node: Node, revision: int) -> None:
-    """Only the archive has that revision."""
+    """Check reads and a watch at ``revision``, which only the archive still has."""
     await cluster.caught_up(node)
     async with AsyncClient(node.url, timeout=DEADLINE_S) as client:
         assert (await client.get("config/a", revision=revision)).text == "1"
         page = await client.page(prefix="config/", revision=revision)
-        assert [each.text for each in page.items] == ["1", "2"]
+        assert [item.text for item in page.items] == ["1", "2"]
         async with client.watch(prefix="config/", from_revision=revision, previous=True) as watch:
             events = aiter(watch)
             seen = [await anext(events) for _ in range(5)]
-        assert [(each.key[-1], each.item and each.item.text) for each in seen] == [
+        assert [(event.key[-1], event.item and event.item.text) for event in seen] == [
             *(("a", "1"), ("b", "2"), ("a", "3")),
             *(("a", None), ("b", None)),
         ]
-        assert [each.previous and each.previous.text for each in seen] == [None, None, "1", "3", "2"]
+        assert [event.previous and event.previous.text for event in seen] == [None, None, "1", "3", "2"]
 
 
-async def test_old_revisions_survive_restarts_and_reach_a_node_that_was_away(tmp_path: Path) -> None:
+async def test_archived_revisions_survive_kill_and_are_backfilled_after_downtime(tmp_path: Path) -> None:
     async with running(tmp_path, options=(*OPTIONS, "--history-changes", "1")) as cluster:
-        away, *others = reversed([leader := await cluster.leader(), *cluster.others(leader)])
-        away.kill()
+        offline, *others = reversed([leader := await cluster.leader(), *cluster.others(leader)])
+        offline.kill()
         async with AsyncClient(leader.url, timeout=DEADLINE_S) as client:
             revision = (await client.txn().then(Put("config/a", "1"), Put("config/b", "2")).commit()).revision
             await client.put("config/a", "3")
@@ -54,10 +54,10 @@ async def test_old_revisions_survive_restarts_and_reach_a_node_that_was_away(tmp
         await cluster.leader()
         for node in cluster.nodes:
             await check(cluster, node, revision)
-        await cluster.logged(away, "The archive backfill has finished")
+        await cluster.logged(offline, "The archive backfill has finished")
 
 
-async def test_a_busy_prefix_gives_way_and_other_keys_raise_a_warning(tmp_path: Path) -> None:
+async def test_archive_evicts_busy_prefix_silently_but_warns_when_evicting_other_keys(tmp_path: Path) -> None:
     limit_bytes = 1 << 20
     options = ("--archive-bytes", str(limit_bytes), "--archive-busy-prefix", "busy/")
     async with running(tmp_path, 1, options=options) as cluster:
@@ -68,12 +68,12 @@ async def test_a_busy_prefix_gives_way_and_other_keys_raise_a_warning(tmp_path: 
                 await client.put(key, LARGE)
             await client.history.versions(key, limit=1)  # returns when the changes are on disk
 
-            async def has_made_room() -> bool:
+            async def is_below_limit() -> bool:
                 return (await cluster.request("GET", node, "/v1/status")).body["archive"][
                     "bytes"
                 ] < limit_bytes
 
-            await cluster.until(has_made_room, "the archive has made room")
+            await cluster.until(is_below_limit, "the archive has made room")
             return (await cluster.request("GET", node, "/v1/status")).body
 
         async with AsyncClient(node.url, timeout=DEADLINE_S) as client:

@@ -1,4 +1,4 @@
-"""Back up a running cluster, and restore a new cluster from the backup."""
+"""Tests for backing up a running cluster and restoring a new cluster from the backup."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BUMP_REVISION = 1_000_000
 
 
 @pytest.mark.deep
-async def test_restore_a_backup_taken_under_load(tmp_path: Path) -> None:
+async def test_backup_taken_under_load_restores_exact_state_at_backup_revision(tmp_path: Path) -> None:
     path = tmp_path / "backup.snap"
     writes = Writes()
     for name in ("old", "new"):
@@ -32,17 +32,17 @@ async def test_restore_a_backup_taken_under_load(tmp_path: Path) -> None:
         async with Load(old.nodes, "load/", writes=writes, writers=WRITERS) as load:
             await load.until_acknowledged(KEYS, deadline_s=LOAD_DEADLINE_S)
             before = list(writes.acknowledged)
-            done = await backup(old, path)
+            summary = await backup(old, path)
             await load.until_acknowledged(100)
         assert not writes.failures
-        held = await old.items(first, "")
+        final_items = await old.items(first, "")
         old_id = ((await old.status(first)) or {})["cluster_id"]
-    expected = {key: item for key, item in held.items() if item["mod_revision"] <= done["revision"]}
-    assert KEYS < done["keys"] == len(expected) < len(held), "the backup must be of one revision"
+    expected = {key: item for key, item in final_items.items() if item["mod_revision"] <= summary["revision"]}
+    assert KEYS < summary["keys"] == len(expected) < len(final_items), "the backup must be of one revision"
     assert set(before) <= expected.keys(), "the backup must have all earlier writes"
     async with running(tmp_path / "new", start=False) as new:
-        made = [await restore(path, node, "--bump-revision", BUMP_REVISION) for node in new.nodes]
-        assert len({one["checksum"] for one in made}) == 1
+        restores = [await restore(path, node, "--bump-revision", BUMP_REVISION) for node in new.nodes]
+        assert len({result["checksum"] for result in restores}) == 1
         for node in new.nodes:
             node.start()
         leader = await new.leader()
@@ -53,7 +53,7 @@ async def test_restore_a_backup_taken_under_load(tmp_path: Path) -> None:
         assert status["cluster_id"] != old_id
         reply = await new.put(leader, "mine/07", "three")
         assert (reply.body["version"], reply.body["created"]) == (3, False)
-        assert reply.body["revision"] == done["revision"] + BUMP_REVISION + 1
+        assert reply.body["revision"] == summary["revision"] + BUMP_REVISION + 1
         for node in new.nodes:  # sessions of the old cluster would deduplicate these
             assert (await new.put(node, f"new/{node.name}", "x")).status == 201
         for node in new.nodes:
@@ -64,7 +64,7 @@ async def test_restore_a_backup_taken_under_load(tmp_path: Path) -> None:
 
 
 @pytest.mark.deep
-async def test_nodes_of_the_old_cluster_are_rejected(
+async def test_restored_cluster_rejects_node_of_original_cluster(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "backup.snap"
@@ -85,10 +85,10 @@ async def test_nodes_of_the_old_cluster_are_rejected(
         three.data_dir = directory  # it must not join the new cluster
         three.start()
 
-        def refused() -> bool:
+        def is_rejected() -> bool:
             return any("cluster" in str(event.get("reason", "")) for event in three.events())
 
-        await cluster.until(refused, "the old n3 is rejected by the new cluster")
+        await cluster.until(is_rejected, "the old n3 is rejected by the new cluster")
         assert (await cluster.get(one, "key")).raw == b"old"
         await cluster.until_serving(three)
         status = await cluster.running_status(three)

@@ -1,4 +1,4 @@
-"""Invalid starts: a node must exit with the right code and one clear message."""
+"""Tests for startup errors: a node must exit with the right code and one clear message."""
 
 from __future__ import annotations
 
@@ -55,15 +55,16 @@ def options(node: Node, **changed: str) -> list[str]:
     ],
     ids=lambda value: ",".join(f"{k}={v}" for k, v in value.items()) if isinstance(value, dict) else None,
 )
-async def test_invalid_options(tmp_path: Path, changed: dict[str, str], code: int, message: str) -> None:
+async def test_invalid_option_exits_with_error_and_creates_no_data_directory(
+    tmp_path: Path, changed: dict[str, str], code: int, message: str
+) -> None:
     (node,) = Node.plan_cluster(tmp_path, 1)
     exit_code, line = await run_invalid(*options(node, **changed))
     assert (exit_code, message in line) == (code, True), line
     assert not node.data_dir.exists(), "an invalid start must not create files"
 
 
-async def test_the_data_directory_of_another_node(tmp_path: Path) -> None:
-    """It is locked by a running node, or belongs to another node. It must not change."""
+async def test_locked_or_other_nodes_data_directory_is_rejected_and_left_intact(tmp_path: Path) -> None:
     async with running(tmp_path, size=3) as cluster:
         n1, n2, _ = cluster.nodes
         assert (await cluster.put(n1, "key", "value")).status == 201
@@ -84,7 +85,7 @@ async def test_the_data_directory_of_another_node(tmp_path: Path) -> None:
             assert (await cluster.get(node, "key")).raw == b"value"
 
 
-async def test_an_unusable_data_directory(tmp_path: Path) -> None:
+async def test_data_directory_at_or_below_regular_file_fails_startup(tmp_path: Path) -> None:
     (node,) = Node.plan_cluster(tmp_path, 1)
     file = tmp_path / "file"
     file.write_text("not a directory")
@@ -94,7 +95,7 @@ async def test_an_unusable_data_directory(tmp_path: Path) -> None:
         assert str(file) in line
 
 
-async def test_a_port_in_use(tmp_path: Path) -> None:
+async def test_port_in_use_fails_startup_and_error_names_address(tmp_path: Path) -> None:
     (node,) = Node.plan_cluster(tmp_path, 1)
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"

@@ -1,4 +1,4 @@
-"""Disks that are full, slow or broken, and crashes during an fsync."""
+"""Tests for full, slow and failing disks, and for crashes during an fsync."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ EXIT_DISK = 74
 
 
 async def expect_disk_exit(node: Node) -> None:
-    """It must exit with one message that says why."""
+    """Assert that the node exits with one message that names the disk error."""
     assert await node.exit_code() == EXIT_DISK
     (line,) = [line for line in node.messages() if line.startswith(ERROR_PREFIX)]
     assert str(node.data_dir) in line
@@ -35,8 +35,9 @@ async def check_writes(cluster: Cluster, writes: Writes, prefix: str = "load/") 
     "leads",
     [pytest.param(True, id="the leader's"), pytest.param(False, id="a follower's", marks=pytest.mark.deep)],
 )
-async def test_a_full_disk(tmp_path: Path, leads: bool) -> None:
-    """The node exits, the others continue, and with free space it starts again."""
+async def test_node_exits_at_file_size_limit_and_restarts_without_losing_writes(
+    tmp_path: Path, leads: bool
+) -> None:
     async with running(tmp_path) as cluster:
         leader = await cluster.leader()
         node = leader if leads else cluster.others(leader)[0]
@@ -58,8 +59,7 @@ async def test_a_full_disk(tmp_path: Path, leads: bool) -> None:
         await check_writes(cluster, others_writes, "load/others/")
 
 
-async def test_a_full_filesystem(tmp_path: Path) -> None:
-    """A single node rejects writes while its disk is full, also after a restart. Deletes free space."""
+async def test_full_disk_rejects_writes_across_restart_until_space_is_freed(tmp_path: Path) -> None:
     with small_filesystem(tmp_path / "n1", "8m"):
         async with running(tmp_path, size=1) as cluster:
             (node,) = cluster.nodes
@@ -77,13 +77,13 @@ async def test_a_full_filesystem(tmp_path: Path) -> None:
             (tmp_path / "n1" / FILLER).unlink()
             assert (await cluster.request("DELETE", node, "/v1/kv?prefix=k")).status == 200
 
-            async def has_room() -> bool:
+            async def accepts_writes() -> bool:
                 return (await cluster.put(node, "after", "all")).status == 201
 
-            await cluster.until(has_room, "deletes free space")
+            await cluster.until(accepts_writes, "deletes free space")
 
 
-async def test_a_full_filesystem_keeps_the_history(tmp_path: Path) -> None:
+async def test_history_is_unavailable_on_full_disk_and_returns_when_space_is_freed(tmp_path: Path) -> None:
     with small_filesystem(tmp_path / "n1", "128m"):
         async with running(tmp_path, size=1) as cluster:
             (node,) = cluster.nodes
@@ -103,10 +103,7 @@ async def test_a_full_filesystem_keeps_the_history(tmp_path: Path) -> None:
             assert (await cluster.running_status(node))["archive"]["failures"] == 0
 
 
-async def test_one_full_disk_of_three(tmp_path: Path) -> None:
-    """The node transfers its leadership, but keeps running. The others accept writes, and it catches up when
-    it has space.
-    """
+async def test_leader_with_full_disk_steps_down_and_catches_up_when_space_is_freed(tmp_path: Path) -> None:
     with ExitStack() as volumes:
         for name in ("n1", "n2", "n3"):
             volumes.enter_context(small_filesystem(tmp_path / name, "16m"))
@@ -124,8 +121,8 @@ async def test_one_full_disk_of_three(tmp_path: Path) -> None:
             await check_writes(cluster, writes)
 
 
-async def test_a_member_whose_log_has_filled_its_disk_recovers_when_keys_are_deleted(tmp_path: Path) -> None:
-    """Until then it names the cause, and can be restarted."""
+async def test_member_with_disk_filled_by_log_recovers_after_delete_and_compaction(tmp_path: Path) -> None:
+    """Until then, the member reports the full disk, and can be restarted."""
     with small_filesystem(tmp_path / "n3", "16m"):
         async with running(tmp_path) as cluster:
             large, _, small = cluster.nodes
@@ -159,7 +156,7 @@ async def test_a_member_whose_log_has_filled_its_disk_recovers_when_keys_are_del
             )
 
 
-async def test_a_write_with_a_failed_fsync_is_not_acknowledged(tmp_path: Path) -> None:
+async def test_write_with_failed_fsync_is_not_acknowledged(tmp_path: Path) -> None:
     """A single node with one writer: the disk thread's first fsyncs are for its vote and the no-op of its
     term, then there is one for each write. The twelfth fails, so at most nine writes can be acknowledged.
     """
@@ -178,8 +175,7 @@ async def test_a_write_with_a_failed_fsync_is_not_acknowledged(tmp_path: Path) -
         await check_writes(cluster, writes)
 
 
-async def test_a_failing_fsync_of_the_leader(tmp_path: Path) -> None:
-    """It exits at the first failed fsync. The others continue, and it can start again."""
+async def test_member_exits_on_fsync_error_and_restarts_without_losing_writes(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         writes = Writes()
         for failing in (4, 20):
@@ -202,7 +198,7 @@ async def expect_fsync_exit(node: Node) -> None:
 
 
 @pytest.mark.deep
-async def test_no_write_is_acknowledged_before_a_majority_has_synced_it(tmp_path: Path) -> None:
+async def test_write_is_not_acknowledged_before_majority_fsync(tmp_path: Path) -> None:
     """Two of three nodes have slow fsyncs, so each write must wait for one of them."""
     async with running(tmp_path, start=False) as cluster:
         fast, *slow = cluster.nodes
@@ -219,8 +215,8 @@ async def test_no_write_is_acknowledged_before_a_majority_has_synced_it(tmp_path
 
 
 @pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.deep)])
-async def test_kill_during_an_fsync(tmp_path: Path, size: int) -> None:
-    """Kill a node after a write and before its fsync, including the first ones after a start."""
+async def test_kill_during_fsync_loses_no_acknowledged_write(tmp_path: Path, size: int) -> None:
+    """Kill a node between a write and its fsync, including the first fsyncs after startup."""
     async with running(tmp_path, size) as cluster:
         writes = Writes()
         node = cluster.nodes[0]

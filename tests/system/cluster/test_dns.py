@@ -1,4 +1,4 @@
-"""Nodes that use the C library's resolver, with slow and silent name servers.
+"""Tests for nodes that use the C library's resolver, with slow and unresponsive name servers.
 
 Each scenario runs in its own network and mount namespaces, where it replaces ``/etc/resolv.conf``.
 """
@@ -49,7 +49,7 @@ class NameServer(asyncio.DatagramProtocol):
 
 
 async def silent_names(cluster: Cluster, _: NameServer) -> None:
-    """More names hang than uvloop has threads. A node still reaches its peer, and stops on SIGTERM."""
+    """More lookups hang than uvloop has threads. A node still reaches its peer, and stops on SIGTERM."""
     first, second = cluster.nodes
     dead = ",".join(f"x{number}=dead{number}.test:1" for number in range(5))
     for node in cluster.nodes:
@@ -111,7 +111,9 @@ async def ipv6_wildcard(cluster: Cluster, _: NameServer) -> None:
 @pytest.mark.parametrize(
     "scenario", [silent_names, pytest.param(slow_names, marks=pytest.mark.deep), ipv6_wildcard]
 )
-def test_nodes_connect(scenario: Callable[..., object], tmp_path: Path) -> None:
+def test_nodes_are_reachable_with_hung_dns_slow_dns_or_ipv6_wildcard(
+    scenario: Callable[..., object], tmp_path: Path
+) -> None:
     setup = 'ip link set lo up && mount --bind "$0" /etc/resolv.conf && exec "$@"'
     settings = tmp_path / "resolv.conf"
     settings.write_text(f"nameserver {NAME_SERVER}\noptions timeout:30 attempts:5\n")

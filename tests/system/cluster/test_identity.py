@@ -1,4 +1,4 @@
-"""Clusters never mix, and a node with lost or old data is rejected."""
+"""Tests for node identity: bootstrap, removed nodes, and erased, stale or copied data directories."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def until_waiting_for(cluster: Cluster, node: Node, *names: str) -> None:
     await cluster.until(waits, f"{node.name} waits for {names}")
 
 
-async def test_two_of_three_initial_nodes_do_not_create_a_cluster(tmp_path: Path) -> None:
+async def test_bootstrap_waits_for_all_initial_members(tmp_path: Path) -> None:
     async with running(tmp_path, start=False) as cluster:
         n1, n2, n3 = cluster.nodes
         n1.start()
@@ -57,7 +57,7 @@ async def test_two_of_three_initial_nodes_do_not_create_a_cluster(tmp_path: Path
         assert (await cluster.get(leader, "a", f"?revision={reply.body['revision']}")).status == 200
 
 
-async def test_a_node_with_an_erased_disk_is_rejected_and_replaced(
+async def test_node_with_erased_disk_exits_and_is_replaced_by_suggested_command(
     tmp_path: Path,
 ) -> None:
     """n3 missed writes, and n2 is empty. Together they are a majority, but must not serve."""
@@ -84,21 +84,21 @@ async def test_a_node_with_an_erased_disk_is_rejected_and_replaced(
         assert command is not None
         n2.name, n2.join = options.groups()
         n2.start()
-        replaces = await asyncio.create_subprocess_exec(
+        replace_process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "raftkv", *command[1].split(), stdout=asyncio.subprocess.DEVNULL
         )
-        assert await replaces.wait() == 0
+        assert await replace_process.wait() == 0
 
-        async def votes() -> bool:
+        async def is_voter() -> bool:
             status = await cluster.status(n2)
             return status is not None and status.get("voters") == ["n1", n2.name, "n3"]
 
-        await cluster.until(votes, "the new member is a voter")
+        await cluster.until(is_voter, "the new member is a voter")
         assert (await cluster.get(n2, "after")).status == 200
 
 
 @pytest.mark.deep
-async def test_a_node_with_an_old_disk_exits_when_a_majority_rejects_it(tmp_path: Path) -> None:
+async def test_node_with_stale_disk_exits_only_when_rejected_by_majority(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         n1, n2, n3 = cluster.nodes
         await end(n3, by=signal.SIGTERM)
@@ -134,7 +134,7 @@ async def test_a_node_with_an_old_disk_exits_when_a_majority_rejects_it(tmp_path
 
 
 @pytest.mark.parametrize("is_live", [False, pytest.param(True, marks=pytest.mark.deep)])
-async def test_a_second_process_on_a_copied_directory_is_rejected(is_live: bool, tmp_path: Path) -> None:
+async def test_second_process_on_copied_data_directory_is_rejected(is_live: bool, tmp_path: Path) -> None:
     """``is_live``: the copy was made while the node ran, so it lacks later writes."""
     async with running(tmp_path) as cluster:
         n3 = cluster.nodes[2]
@@ -158,7 +158,7 @@ async def test_a_second_process_on_a_copied_directory_is_rejected(is_live: bool,
         assert n3.alive
 
 
-async def test_a_node_that_was_removed_while_it_was_down_exits(tmp_path: Path) -> None:
+async def test_node_removed_while_down_exits_cleanly_after_restart(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         n1, _, n3 = cluster.nodes
         await end(n3)
@@ -169,7 +169,7 @@ async def test_a_node_that_was_removed_while_it_was_down_exits(tmp_path: Path) -
         assert any("removed from the cluster" in event["event"] for event in n3.events())
 
 
-async def test_a_node_with_an_erased_disk_is_told_to_use_a_new_id(tmp_path: Path) -> None:
+async def test_erased_disk_error_suggests_member_replace(tmp_path: Path) -> None:
     async with running(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         wiped, _ = cluster.others(leader)
@@ -182,15 +182,15 @@ async def test_a_node_with_an_erased_disk_is_told_to_use_a_new_id(tmp_path: Path
 
 
 @pytest.mark.deep
-async def test_an_erased_disk_is_recognized_after_a_restart_of_the_others(tmp_path: Path) -> None:
-    """The others have restarted, so they know the node's starts only from the log."""
+async def test_erased_disk_is_detected_after_other_nodes_restart(tmp_path: Path) -> None:
+    """After their restart, the other nodes know the node's incarnations only from the log."""
     async with running(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         wiped, _ = cluster.others(leader)
         wiped.kill()
         wiped.start()
         await cluster.leader()
-        assert (await cluster.put(wiped, "key", "value")).status == 201  # by its second run
+        assert (await cluster.put(wiped, "key", "value")).status == 201  # by its second incarnation
         wiped.kill()
         shutil.rmtree(wiped.data_dir)
         others = cluster.others(wiped)

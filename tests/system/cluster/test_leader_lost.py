@@ -1,4 +1,4 @@
-"""Conditional writes while leaders are killed. The contract suite has plain writes and paused leaders."""
+"""Tests for conditional writes during failover. The contract suite has plain writes and paused leaders."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.cluster.harness import Cluster, Node, running
 
 
 @pytest.mark.deep
-async def test_compare_and_swap_is_linearizable(tmp_path: Path) -> None:
+async def test_compare_and_swap_is_linearizable_while_leaders_are_killed(tmp_path: Path) -> None:
     """Clients append tokens to one value with compare-and-swap, through all nodes, while leaders are killed.
 
     The value is its own history: every read and every acknowledged append must be a prefix of the final
@@ -42,7 +42,7 @@ async def test_compare_and_swap_is_linearizable(tmp_path: Path) -> None:
 
 
 class _History:
-    """What all clients have seen."""
+    """The combined observations of all clients."""
 
     def __init__(self) -> None:
         self.over = False
@@ -75,7 +75,8 @@ async def _append_once(cluster: Cluster, history: _History, node: Node, token: s
         if read.status != 200:
             return
         history.saw(read.raw.decode(), known)
-        known, new = history.known_tokens, f"{read.raw.decode()} {token}"
+        known = history.known_tokens
+        new = f"{read.raw.decode()} {token}"
         history.unknown.add(token)
         written = await cluster.put(node, "log", new, f"?if_revision={read.headers['Raftkv-Mod-Revision']}")
     except (aiohttp.ClientError, TimeoutError):

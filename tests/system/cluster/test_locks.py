@@ -1,4 +1,4 @@
-"""``raftkv lock`` with a real node. For the expiry of locks, see tests/unit/cluster/test_leases.py."""
+"""Tests for ``raftkv lock`` with a real node. For lock expiry, see tests/unit/cluster/test_leases.py."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ async def token_of(command: asyncio.subprocess.Process) -> int:
 
 
 @pytest.mark.deep
-async def test_commands_run_one_after_the_other_also_if_one_is_killed(tmp_path: Path) -> None:
+async def test_lock_command_serializes_runs_and_proceeds_when_dead_holder_loses_lease(tmp_path: Path) -> None:
     guarded = tmp_path / "guarded"
     began = tmp_path / "began"
     async with running(tmp_path, size=1) as cluster:
         (node,) = cluster.nodes
         # mkdir fails if both commands run at the same time.
         script = f"mkdir {guarded} && echo $RAFTKV_FENCING_TOKEN && rmdir {guarded}"
-        tokens = {await token_of(each) for each in [await lock(node, script) for _ in range(2)]}
+        tokens = {await token_of(process) for process in [await lock(node, script) for _ in range(2)]}
         assert len(tokens) == 2
 
         killed = await lock(node, f"touch {began}; exec sleep 600")
@@ -41,7 +41,7 @@ async def test_commands_run_one_after_the_other_also_if_one_is_killed(tmp_path: 
         killed.kill()
         await killed.communicate()
         following = await lock(node, "echo $RAFTKV_FENCING_TOKEN")
-        # This ends the lease of the killed command as its TTL would.
+        # Revoking the killed command's lease simulates its expiry.
         holder = (await cluster.request("GET", node, "/v1/locks/cron")).body["holder"]
         assert (await cluster.request("DELETE", node, f"/v1/leases/{holder['lease']}")).status == 200
         assert await token_of(following) > max(tokens)

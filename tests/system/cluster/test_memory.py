@@ -1,4 +1,4 @@
-"""The default quota keeps real nodes within their memory."""
+"""Tests that the default quota keeps real nodes within their memory limits."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ def start_with(node: Node, memory_mib: int) -> None:
 
 
 async def until_quota(cluster: Cluster, node: Node, member: Node, memory_mib: int) -> None:
-    async def has_it() -> bool:
+    async def has_expected_quota() -> bool:
         status = await cluster.status(node) or {}
-        wanted = MemoryBudget.from_total(memory_mib * MIB).store_bytes, member.name
-        return (status.get("quota_bytes"), status.get("quota_member")) == wanted
+        expected = MemoryBudget.from_total(memory_mib * MIB).store_bytes, member.name
+        return (status.get("quota_bytes"), status.get("quota_member")) == expected
 
-    await cluster.until(has_it, f"the quota of {node.name} follows from {member.name}")
+    await cluster.until(has_expected_quota, f"the quota of {node.name} follows from {member.name}")
 
 
-async def test_the_quota_is_that_of_the_smallest_member(tmp_path: Path) -> None:
+async def test_quota_is_derived_from_member_with_least_memory(tmp_path: Path) -> None:
     async with running(tmp_path, start=False) as cluster:
         n1, n2, n3 = cluster.nodes
         for node, memory_mib in ((n1, 4000), (n2, 2000), (n3, 8)):
@@ -44,11 +44,12 @@ async def test_the_quota_is_that_of_the_smallest_member(tmp_path: Path) -> None:
         n3.kill()
         await n1.terminate()
         n1.start()
-        await until_quota(cluster, n1, n3, 8)  # although this process has never heard from n3
+        # although this process has never been in contact with n3
+        await until_quota(cluster, n1, n3, 8)
         await cluster.until_serving(n1)
-        refused = await cluster.put(n1, "k", "v" * MIB)
-        assert (refused.status, refused.body["code"]) == (507, "quota_exceeded")
-        assert "give n3 more memory" in refused.body["detail"]
+        rejection = await cluster.put(n1, "k", "v" * MIB)
+        assert (rejection.status, rejection.body["code"]) == (507, "quota_exceeded")
+        assert "give n3 more memory" in rejection.body["detail"]
 
         start_with(n3, 1000)
         await until_quota(cluster, n1, n3, 1000)
@@ -65,13 +66,15 @@ def large_values(number: int) -> list[dict[str, Any]]:
 
 
 def tiny_keys(number: int) -> list[dict[str, Any]]:
-    return [{"put": {"key": f"{number:04}/{each}", "value": ""}} for each in range(5_000)]
+    return [{"put": {"key": f"{number:04}/{index}", "value": ""}} for index in range(5_000)]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems don't enforce the limit")
 @pytest.mark.parametrize("puts", [large_values, pytest.param(tiny_keys, marks=pytest.mark.deep)])
-async def test_a_full_store_fits_in_memory(tmp_path: Path, puts: Callable[[int], list[Any]]) -> None:
-    """Also with a full log and history, while a node receives a snapshot, and after a restart."""
+async def test_nodes_at_quota_stay_within_memory_limit(
+    tmp_path: Path, puts: Callable[[int], list[Any]]
+) -> None:
+    """This includes a full log and history, snapshot installation, and a restart."""
     async with running(tmp_path, options=LONG_ELECTION_TIMEOUT, start=False) as cluster:
         for node in cluster.nodes:
             node.start(LIMITED)
@@ -84,7 +87,7 @@ async def test_a_full_store_fits_in_memory(tmp_path: Path, puts: Callable[[int],
                     return reply
 
         async def delete(number: int) -> None:
-            deletes = [{"delete": {"key": each["put"]["key"]}} for each in puts(number)]
+            deletes = [{"delete": {"key": operation["put"]["key"]}} for operation in puts(number)]
             assert (await write(deletes)).status == 200
 
         async def fill(number: int) -> int:

@@ -1,4 +1,4 @@
-"""Recover after the permanent loss of a majority: create a new cluster from the data of one survivor."""
+"""Tests for ``raftkv recover``, which creates a new cluster from one survivor after quorum is lost."""
 
 from __future__ import annotations
 
@@ -36,17 +36,17 @@ async def recover(survivor: Node, new: Node, *options: str) -> tuple[int, dict[s
 def new_node(cluster: Cluster, name: str) -> Node:
     port, peer_port = reserve_ports(2)
     path = cluster.directory
-    own = f"{name}=127.0.0.1:{peer_port}"
-    return Node(name, port, peer_port, path / f"new-{name}", own)
+    members = f"{name}=127.0.0.1:{peer_port}"
+    return Node(name, port, peer_port, path / f"new-{name}", members)
 
 
 def contents(directory: Path) -> dict[str, bytes]:
-    """Without the lock file, which has the id of the last process."""
+    """Read all files except the lock file, which holds the ID of the last process."""
     return {path.name: path.read_bytes() for path in directory.iterdir() if path.name != "LOCK"}
 
 
 @pytest.mark.deep
-async def test_recover_from_one_survivor(tmp_path: Path) -> None:
+async def test_recover_creates_cluster_with_all_keys_and_leaves_survivor_unchanged(tmp_path: Path) -> None:
     async with running(tmp_path, options=OPTIONS) as cluster:
         writes = Writes()
         async with Load(cluster.nodes, "load/", writes=writes) as load:
@@ -55,7 +55,7 @@ async def test_recover_from_one_survivor(tmp_path: Path) -> None:
         n1, n2, n3 = cluster.nodes
         for node in cluster.nodes:
             await cluster.caught_up(node)
-        held = await cluster.items(n1, "")
+        items = await cluster.items(n1, "")
         for node in cluster.nodes:
             node.kill()
         assert list(n1.data_dir.glob("snapshot-*.snap")), "the test needs a snapshot"
@@ -75,7 +75,7 @@ async def test_recover_from_one_survivor(tmp_path: Path) -> None:
         bump = ("--bump-revision", str(BUMP_REVISION))
         code, output, error = await recover(n1, new, "--force-new-cluster", *bump)
         assert code == 0, error
-        assert output["keys"] == len(held)
+        assert output["keys"] == len(items)
         assert contents(n1.data_dir) == before, "the survivor's data must not change"
         code, _, error = await recover(n1, new, "--force-new-cluster")
         assert code == 1
@@ -84,19 +84,19 @@ async def test_recover_from_one_survivor(tmp_path: Path) -> None:
         cluster.nodes.append(new)
         new.start()
         assert await cluster.leader() is new
-        assert await cluster.items(new, "") == held
+        assert await cluster.items(new, "") == items
         reply = await cluster.put(new, "after", "v")
         assert reply.status == 201
-        assert reply.body["revision"] > BUMP_REVISION + max(item["mod_revision"] for item in held.values())
+        assert reply.body["revision"] > BUMP_REVISION + max(item["mod_revision"] for item in items.values())
 
         n4 = start_new_node(cluster, "n4", new)
         await cluster.until_serving(n4)
         assert (await add(cluster, n4, new)).status == 200
         await until_voters(cluster, new, "n1", "n4")
-        assert (await cluster.items(n4, "")).keys() == {*held, "after"}
+        assert (await cluster.items(n4, "")).keys() == {*items, "after"}
 
 
-async def test_a_shortened_log_is_used_only_on_request(tmp_path: Path) -> None:
+async def test_recover_rejects_truncated_log_unless_explicitly_allowed(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         for key in ("kept", "lost"):
@@ -113,7 +113,7 @@ async def test_a_shortened_log_is_used_only_on_request(tmp_path: Path) -> None:
         assert (code, output["keys"]) == (0, 1)
 
 
-async def test_a_running_node_is_rejected(tmp_path: Path) -> None:
+async def test_recover_rejects_data_directory_of_running_node(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         new = new_node(cluster, "n1")

@@ -1,4 +1,4 @@
-"""Real nodes with damaged files: they repair them, alone or from the others, or they don't start."""
+"""Tests for corrupt files on real nodes: local repair, repair from peers, and failure to start."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ async def expect_all(cluster: Cluster, count: int) -> None:
         assert not (await cluster.running_status(node))["repairing"]
 
 
-async def test_damage_is_repaired_from_the_other_nodes(tmp_path: Path) -> None:
+async def test_corrupt_log_entries_are_repaired_from_peers(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         await put_all(cluster, range(20))
         follower = cluster.others(await cluster.leader())[0]
         await cluster.until(lambda: all(node.starts_registered() for node in cluster.nodes), "all starts")
-        follower.kill()  # the leader remembers what it has acknowledged
+        follower.kill()  # the leader remembers what the follower acknowledged
         damage(follower, 5)
         follower.start()
         await cluster.until(lambda: follower.starts_registered() == 2, "the second start")
@@ -63,7 +63,7 @@ async def test_damage_is_repaired_from_the_other_nodes(tmp_path: Path) -> None:
         assert (await cluster.running_status(other))["damage"]["found"] == 1
 
 
-async def test_zeros_at_the_end_of_a_stopped_log_are_repaired(tmp_path: Path) -> None:
+async def test_log_tail_zeroed_after_graceful_shutdown_is_detected_and_repaired(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         await put_all(cluster, range(20))
         follower = cluster.others(await cluster.leader())[0]
@@ -81,15 +81,15 @@ async def is_repairing(cluster: Cluster, node: Node) -> bool:
     return status is not None and bool(status["repairing"])
 
 
-async def test_a_single_node_replaces_damaged_files_only_while_it_runs(tmp_path: Path) -> None:
+async def test_single_node_repairs_corruption_while_running_but_not_at_startup(tmp_path: Path) -> None:
     async with running(tmp_path, size=1, options=["--scrub-interval", "100ms"]) as cluster:
         (node,) = cluster.nodes
         await put_all(cluster, range(10))
         damage(node, 9)
 
         async def is_replaced(count: int = 1) -> bool:
-            found = (await cluster.running_status(node))["damage"]
-            return bool(found["found"] == count and not found["files"])
+            corruption = (await cluster.running_status(node))["damage"]
+            return bool(corruption["found"] == count and not corruption["files"])
 
         await cluster.until(is_replaced, "a new log")
         manifest = node.data_dir / "MANIFEST"

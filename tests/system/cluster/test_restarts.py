@@ -1,4 +1,4 @@
-"""Nodes that are killed and restarted, all at once or one by one."""
+"""Tests for nodes that are killed and restarted, or started with a low open file limit."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ async def crash_all(cluster: Cluster, rng: random.Random) -> None:
     await cluster.leader()
 
 
-async def test_kill_all_nodes_under_load(tmp_path: Path) -> None:
-    """kill -9 doesn't lose the page cache. test_disk.py tests that fsync is called and waited for."""
+async def test_killing_all_nodes_under_load_loses_no_acknowledged_write(tmp_path: Path) -> None:
+    """kill -9 doesn't lose the page cache. test_disks.py tests that fsync is called and waited for."""
     rng = random.Random(4)
     async with running(tmp_path, options=("--segment-bytes", "16384")) as cluster:
         writes = Writes()
@@ -41,28 +41,29 @@ async def test_kill_all_nodes_under_load(tmp_path: Path) -> None:
 
 
 @pytest.mark.deep
-async def test_a_node_that_was_down_for_long(tmp_path: Path) -> None:
-    """It catches up under load. Then a majority needs it, since another node is killed."""
+async def test_node_catches_up_under_load_after_long_downtime_and_completes_quorum(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         leader = await cluster.leader()
-        away, other = cluster.others(leader)
-        away.kill()
+        lagging, other = cluster.others(leader)
+        lagging.kill()
         writes = Writes()
         async with Load([leader, other], "large/", writes=writes, writers=6, value_bytes=32_000) as load:
             await load.until_acknowledged(250)
         async with Load([leader, other], "small/", writes=writes, writers=12) as load:
             await load.until_acknowledged(2_000)
-            away.start()
-            await cluster.caught_up(away)
+            lagging.start()
+            await cluster.caught_up(lagging)
             await load.until_acknowledged(100)
         assert not writes.failures
         other.kill()
-        await writes.check(cluster, away, "")
-        assert (await cluster.put(away, "after", "all")).status == 201
+        await writes.check(cluster, lagging, "")
+        assert (await cluster.put(lagging, "after", "all")).status == 201
 
 
-async def test_a_low_limit_of_open_files(tmp_path: Path) -> None:
-    """The soft limit is raised. Leaked connections then leave enough files for new segments of the log."""
+async def test_node_with_low_open_file_limit_accepts_writes_despite_leaked_connections(
+    tmp_path: Path,
+) -> None:
+    """The node raises its soft limit, and reserves enough file descriptors for new log segments."""
     async with running(tmp_path, size=1, options=("--segment-bytes", "4096"), start=False) as cluster:
         (node,) = cluster.nodes
         node.start(("sh", "-c", 'ulimit -Sn 64 && ulimit -Hn 600 && exec "$@"', "sh"))

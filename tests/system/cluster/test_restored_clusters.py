@@ -1,4 +1,4 @@
-"""Clients of a cluster that is replaced by one restored from a backup, at the same address."""
+"""Tests for clients whose cluster is replaced by a restored or recovered cluster at the same address."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.waiting import DEADLINE_S
         pytest.param("recover", None, b"new", marks=pytest.mark.deep),
     ],
 )
-async def test_clients_continue_with_the_new_cluster(
+async def test_client_and_view_switch_to_restored_or_recovered_cluster(
     tmp_path: Path, how: str, bump: int | None, left: bytes
 ) -> None:
     async with running(tmp_path, size=1) as cluster, asyncio.timeout(2 * DEADLINE_S):
@@ -35,12 +35,13 @@ async def test_clients_continue_with_the_new_cluster(
             await client.put("later", "v")
             await view.wait_for(seen + 1)
             node.kill()
-            former, node.data_dir = node.data_dir, tmp_path / "new"
+            old_data_dir = node.data_dir
+            node.data_dir = tmp_path / "new"
             if how == "restore":
                 await restore(path, node, *options)
             else:
-                named = ("--id", node.name, "--cluster", node.cluster, "--force-new-cluster")
-                await raftkv("recover", "--data-dir", former, "--new-data-dir", node.data_dir, *named)
+                flags = ("--id", node.name, "--cluster", node.cluster, "--force-new-cluster")
+                await raftkv("recover", "--data-dir", old_data_dir, "--new-data-dir", node.data_dir, *flags)
             node.start()
             await client.put("after", "v")
             while "after" not in view:
@@ -57,13 +58,13 @@ async def test_clients_continue_with_the_new_cluster(
 
 
 @pytest.mark.deep
-async def test_a_second_restore_of_a_backup_uses_no_revision_or_lease_again(tmp_path: Path) -> None:
+async def test_second_restore_of_same_backup_reuses_no_revision_or_lease_id(tmp_path: Path) -> None:
     async with running(tmp_path, size=3) as cluster, asyncio.timeout(3 * DEADLINE_S):
         path = tmp_path / "backup.snap"
-        seen = []
+        revisions = []
         leases = []
         await backup(cluster, path)
-        for attempt in (1, 0):  # it is the time of the start that counts
+        for attempt in (1, 0):  # the startup time matters, not the restore time
             for node in cluster.nodes:
                 node.kill()
                 node.data_dir = tmp_path / f"{node.name}-{attempt}"
@@ -76,11 +77,13 @@ async def test_a_second_restore_of_a_backup_uses_no_revision_or_lease_again(tmp_
                 node.start()
             await cluster.leader()
             async with AsyncClient([node.url for node in cluster.nodes], timeout=DEADLINE_S) as client:
-                seen.append((await client.put("k", str(attempt))).revision)
+                revisions.append((await client.put("k", str(attempt))).revision)
                 leases.append((await client.grant(60)).lease)
-            for node in cluster.nodes:  # although each was restored at another time
+            for node in cluster.nodes:  # although each node was restored at a different time
                 async with AsyncClient(node.url, timeout=DEADLINE_S) as client:
-                    assert (await client.get("k")).mod_revision == seen[-1]
-        assert seen[0] < seen[1]
+                    assert (await client.get("k")).mod_revision == revisions[-1]
+        assert revisions[0] < revisions[1]
         assert leases[0] < leases[1]
-        assert (await cluster.request("GET", cluster.nodes[0], f"/v1/kv/k?revision={seen[0]}")).status == 410
+        assert (
+            await cluster.request("GET", cluster.nodes[0], f"/v1/kv/k?revision={revisions[0]}")
+        ).status == 410

@@ -1,4 +1,4 @@
-"""Two clusters become one store, while clients write."""
+"""Tests for joining two clusters into a sharded store while clients write."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ from tests.support.cluster.harness import Node, running
 from tests.support.cluster.load import Load, Writes
 
 
-async def test_a_cluster_grows_while_its_leader_is_killed(tmp_path: Path) -> None:
-    """Half of the shards move to a new group. Then all nodes of both groups list all acknowledged writes."""
+async def test_rebalance_to_new_group_survives_leader_kill_without_losing_writes(tmp_path: Path) -> None:
     directories = tmp_path / "g1", tmp_path / "g2"
     for directory in directories:
         directory.mkdir()
@@ -18,7 +17,7 @@ async def test_a_cluster_grows_while_its_leader_is_killed(tmp_path: Path) -> Non
 
         async def counts(node: Node) -> dict[str, int]:
             table = await home.request("GET", node, "/v1/shards")
-            is_settled = not any(each["moves_to"] or each["wanted"] for each in table.body["shards"])
+            is_settled = not any(shard["moves_to"] or shard["wanted"] for shard in table.body["shards"])
             return {group["name"]: group["shards"] for group in table.body["groups"]} if is_settled else {}
 
         nodes = [*home.nodes, *other.nodes]

@@ -1,4 +1,4 @@
-"""Snapshots of real nodes: taken, loaded at the start, and sent to other nodes."""
+"""Tests for snapshots on real nodes: creation, loading at startup, and transfer to other nodes."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from tests.support.cluster.snapshots import OFTEN, write_beyond
 
 
 @pytest.mark.deep
-async def test_members_are_in_snapshots(tmp_path: Path) -> None:
-    """A restart finds them there, and so does a new node that gets a snapshot."""
+async def test_snapshot_preserves_membership_for_restarted_and_new_nodes(tmp_path: Path) -> None:
     options = ("--snapshot-margin-bytes", "0")
     async with running(tmp_path, size=1, options=options) as cluster:
         (n1,) = cluster.nodes
@@ -42,7 +41,9 @@ async def test_members_are_in_snapshots(tmp_path: Path) -> None:
 
 
 @pytest.mark.deep
-async def test_kill_all_nodes_with_frequent_snapshots(tmp_path: Path) -> None:
+async def test_killing_all_nodes_during_frequent_snapshots_loses_no_acknowledged_write(
+    tmp_path: Path,
+) -> None:
     async with running(tmp_path, options=(*OFTEN, "--snapshot-bytes", "25000")) as cluster:
         writes = Writes()
         for number in range(3):
@@ -64,51 +65,51 @@ async def test_kill_all_nodes_with_frequent_snapshots(tmp_path: Path) -> None:
             assert len(list(node.data_dir.glob("snapshot-*"))) <= 3  # two, and one in progress
 
 
-async def test_on_request(tmp_path: Path) -> None:
+async def test_requested_snapshot_is_reported_in_status_and_loaded_at_restart(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (node,) = cluster.nodes
         assert (await cluster.put(node, "key", "value")).status == 201
         applied = (await cluster.running_status(node))["last_applied"]
-        taken = await cluster.request("POST", node, "/v1/snapshot")
-        assert taken.status == 200
+        response = await cluster.request("POST", node, "/v1/snapshot")
+        assert response.status == 200
         status = await cluster.running_status(node)
-        assert applied <= taken.body["index"] == status["snapshot"]["index"]
-        assert taken.body["bytes"] == status["snapshot"]["bytes"]
+        assert applied <= response.body["index"] == status["snapshot"]["index"]
+        assert response.body["bytes"] == status["snapshot"]["bytes"]
         assert status["log"]["begins_after"] == 0, "the margin is larger than the log"
         (path,) = node.data_dir.glob("snapshot-*")
-        assert path.stat().st_size == taken.body["bytes"]
+        assert path.stat().st_size == response.body["bytes"]
         node.kill()
         node.start()
         await cluster.leader()
         assert (await cluster.get(node, "key")).raw == b"value"
-        assert node.events("Data loaded")[-1]["snapshot_index"] == taken.body["index"]
+        assert node.events("Data loaded")[-1]["snapshot_index"] == response.body["index"]
 
 
 @pytest.mark.deep
-async def test_a_disk_that_is_too_full_for_snapshots(tmp_path: Path) -> None:
+async def test_node_survives_failed_snapshot_writes_and_catches_up_when_space_returns(tmp_path: Path) -> None:
     """The node can't take snapshots, and can't receive one from the leader, until there is space."""
     async with running(tmp_path, options=OFTEN) as cluster:
         writes = Writes()
-        away = cluster.others(await cluster.leader())[0]
-        limit_file_size(away, 200_000)
+        follower = cluster.others(await cluster.leader())[0]
+        limit_file_size(follower, 200_000)
         async with Load(cluster.nodes, "load/", writes=writes, writers=12, value_bytes=1_000) as load:
             await load.until_acknowledged(400)
-            await cluster.logged(away, "Snapshot failed: the log grows until the next one")
+            await cluster.logged(follower, "Snapshot failed: the log grows until the next one")
             await load.until_acknowledged(50)
         assert not writes.failures
-        away.kill()
-        await write_beyond(cluster, [away], writes, "more/", 300)
+        follower.kill()
+        await write_beyond(cluster, [follower], writes, "more/", 300)
         # The others wait, so that no snapshot arrives before the limit is set.
-        for node in cluster.others(away):
+        for node in cluster.others(follower):
             node.pause()
-        away.start()
-        await cluster.until_serving(away)
-        lift = limit_file_size(away, 50_000)
-        for node in cluster.others(away):
+        follower.start()
+        await cluster.until_serving(follower)
+        lift = limit_file_size(follower, 50_000)
+        for node in cluster.others(follower):
             node.resume()
-        await cluster.logged(away, "Receiving the snapshot failed")
-        assert not away.events("Snapshot installed")
+        await cluster.logged(follower, "Receiving the snapshot failed")
+        assert not follower.events("Snapshot installed")
         lift()
-        await cluster.caught_up(away)
-        assert len(away.events("Data loaded")) == 2, "the node must not have exited"
-        await writes.check(cluster, away, "")
+        await cluster.caught_up(follower)
+        assert len(follower.events("Data loaded")) == 2, "the node must not have exited"
+        await writes.check(cluster, follower, "")

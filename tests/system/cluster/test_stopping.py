@@ -1,4 +1,4 @@
-"""SIGTERM stops a node cleanly, also under load. Clusters of one and five nodes work."""
+"""Tests for shutdown on signals, and for clusters of one and five nodes."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from tests.support.cluster.load import Load, Writes
 
 
 @pytest.mark.parametrize("size", [1, 5])
-async def test_clusters_of_other_sizes(tmp_path: Path, size: int) -> None:
-    """A leader is elected, all nodes serve, and five nodes tolerate two failures."""
+async def test_single_node_serves_writes_and_five_nodes_tolerate_two_failures(
+    tmp_path: Path, size: int
+) -> None:
     async with running(tmp_path, size) as cluster:
         writes = Writes()
         leader = await cluster.leader()
@@ -32,18 +33,20 @@ async def test_clusters_of_other_sizes(tmp_path: Path, size: int) -> None:
 
 
 @pytest.mark.parametrize("again", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.deep)])
-async def test_a_second_signal_stops_immediately(tmp_path: Path, again: signal.Signals) -> None:
+async def test_second_signal_skips_drain_and_fails_pending_write(
+    tmp_path: Path, again: signal.Signals
+) -> None:
     async with running(tmp_path, options=["--drain-timeout", "600s"]) as cluster:
         leader = await cluster.leader()
         for node in cluster.others(leader):
             node.kill()
         waiting = asyncio.create_task(cluster.put(leader, "key", "value"))
 
-        async def waits() -> bool:
+        async def is_write_pending() -> bool:
             status = await cluster.status(leader)
             return status is not None and status["waiting"]["commands"] + status["waiting"]["batches"] == 1
 
-        await cluster.until(waits, "the write is pending")
+        await cluster.until(is_write_pending, "the write is pending")
         leader.signal(signal.SIGTERM)
         await cluster.until(
             lambda: any(event["event"] == "Stopping" for event in leader.events()), "the node is stopping"
@@ -61,7 +64,7 @@ async def test_a_second_signal_stops_immediately(tmp_path: Path, again: signal.S
         assert await leader.exit_code() == 0
 
 
-async def test_sigterm_during_the_start(tmp_path: Path) -> None:
+async def test_sigterm_during_startup_stops_node_cleanly(tmp_path: Path) -> None:
     """The node has just loaded its log."""
     async with running(tmp_path, size=1) as cluster:
         (node,) = cluster.nodes

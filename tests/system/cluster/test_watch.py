@@ -1,4 +1,4 @@
-"""Watches while nodes are killed: they resume on other nodes, and receive every change exactly once."""
+"""Tests for watches that resume on other nodes while nodes are killed."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Log:
 
 @dataclass
 class Watcher:
-    """Watches through one node after the other. ``resumed``: how often it has changed the node."""
+    """A watch that moves to the next node when its stream ends. ``resumed`` counts the moves."""
 
     cluster: Cluster
     nodes: Sequence[Node]
@@ -54,12 +54,12 @@ class Watcher:
     async def _read(self, node: Node) -> None:
         headers = {"Last-Event-ID": self.last_id} if self.last_id is not None else {}
         path = "/v1/watch?prefix=w/&from=1"
-        async with self.cluster.session.get(node.url + path, headers=headers) as answer:
-            if answer.status == 503:
+        async with self.cluster.session.get(node.url + path, headers=headers) as response:
+            if response.status == 503:
                 return
-            assert answer.status == 200, await answer.text()
+            assert response.status == 200, await response.text()
             fields: dict[str, str] = {}
-            async for raw in answer.content:
+            async for raw in response.content:
                 line = raw.decode()
                 if not line.endswith("\n"):
                     return  # the connection broke
@@ -116,15 +116,17 @@ async def until_progress(cluster: Cluster, log: Log, watchers: list[Watcher]) ->
     """Wait until there are more changes, and all watchers have received them."""
     target = log.last + 30
     await cluster.until(lambda: log.last >= target, "writes make progress")
-    await cluster.until(lambda: all(each.at >= target for each in watchers), "all watchers make progress")
+    await cluster.until(
+        lambda: all(watcher.at >= target for watcher in watchers), "all watchers make progress"
+    )
 
 
-async def test_watches_are_complete_when_nodes_die(tmp_path: Path) -> None:
+async def test_resumed_watches_receive_every_change_exactly_once_when_nodes_die(tmp_path: Path) -> None:
     async with running(tmp_path, options=OFTEN) as cluster:
         log = Log()
         nodes = cluster.nodes
         watchers = [Watcher(cluster, nodes[first:] + nodes[:first]) for first in range(3)]
-        tasks = [asyncio.create_task(each.run()) for each in watchers]
+        tasks = [asyncio.create_task(watcher.run()) for watcher in watchers]
         writers = [asyncio.create_task(write(cluster, log, number)) for number in range(WRITERS)]
         await until_progress(cluster, log, watchers)
         leader = await cluster.leader()
@@ -140,22 +142,23 @@ async def test_watches_are_complete_when_nodes_die(tmp_path: Path) -> None:
         reply = await cluster.put(await cluster.leader(), "w/end", "end")
         log.done[reply.body["revision"]] = {"w/end": "end"}
         end = reply.body["revision"]
-        await cluster.until(lambda: all(each.at == end for each in watchers), "watchers are complete")
+        await cluster.until(lambda: all(watcher.at == end for watcher in watchers), "watchers are complete")
         for task in tasks:
             task.cancel()
-        ended = await asyncio.gather(*tasks, return_exceptions=True)
-        assert all(isinstance(each, asyncio.CancelledError) for each in ended), ended
+        results = await asyncio.gather(*tasks, return_exceptions=True)
+        assert all(isinstance(result, asyncio.CancelledError) for result in results), results
         check(log, watchers, end)
 
 
 def check(log: Log, watchers: list[Watcher], end: int) -> None:
-    first, *others = [each.seen() for each in watchers]
+    first, *others = [watcher.seen() for watcher in watchers]
     assert [revision for revision, _ in first] == list(range(1, end + 1)), "a revision is missing or repeated"
     assert others == [first, first], "watchers received different changes"
-    assert all(each.resumed >= 1 for each in watchers), [each.resumed for each in watchers]
+    resume_counts = [watcher.resumed for watcher in watchers]
+    assert all(resumed >= 1 for resumed in resume_counts), resume_counts
     seen = dict(first)
     events = sum(len(changes) for changes in seen.values())
-    assert [len(each.events) for each in watchers] == [events] * 3, "a key occurs twice at a revision"
+    assert [len(watcher.events) for watcher in watchers] == [events] * 3, "a key occurs twice at a revision"
     unacknowledged = [changes for revision, changes in first if revision not in log.done]
     for revision, changes in log.done.items():
         assert seen[revision].items() <= changes.items(), f"at {revision}"
@@ -163,4 +166,4 @@ def check(log: Log, watchers: list[Watcher], end: int) -> None:
         assert puts.items() <= seen[revision].items(), f"at {revision}"
     unknown = [set(changes.items()) for changes in log.unknown]
     for changes in unacknowledged:
-        assert any(set(changes.items()) <= each for each in unknown), changes
+        assert any(set(changes.items()) <= attempted for attempted in unknown), changes

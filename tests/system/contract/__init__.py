@@ -1,1 +1,1 @@
-"""What raftkv promises, checked from outside in every configuration. See docs/internals/contract.md."""
+"""Black-box tests for raftkv's guarantees in every configuration. See docs/internals/contract.md."""

@@ -12,8 +12,8 @@ _NO_SOCKET = "-nosocket"
 class Topology(StrEnum):
     ONE = "one"  # a single node
     THREE = "three"  # one group of three nodes
-    THROUGH = "through"  # clients ask a group that doesn't have their keys
-    MOVING = "moving"  # their shard moves back and forth between two groups
+    THROUGH = "through"  # clients connect to a group that doesn't own their keys
+    MOVING = "moving"  # the clients' shard moves back and forth between two groups
 
 
 class Security(StrEnum):
@@ -47,7 +47,7 @@ class Configuration(NamedTuple):
     api: Api
     origin: Origin
 
-    # Without this, the Python clients get ``websocket=False``, and the name ends in "-nosocket".
+    # If False, the Python clients get ``websocket=False``, and the name ends in "-nosocket".
     websocket: bool = True
 
     @classmethod
@@ -91,7 +91,7 @@ class Configuration(NamedTuple):
 
     @property
     def is_supported(self) -> bool:
-        """``unsupported.py`` checks what happens otherwise."""
+        """Whether raftkv supports this combination. ``unsupported.py`` tests the other combinations."""
         return not (self.api == Api.ETCD and self.is_sharded)
 
 
@@ -104,7 +104,7 @@ SUPPORTED = [
     for values in product(Topology, Security, Api, Origin)
     if (configuration := Configuration(*values)).is_supported
 ]
-SUPPORTED += [each._replace(websocket=False) for each in SUPPORTED if each.has_python_client]
+SUPPORTED += [config._replace(websocket=False) for config in SUPPORTED if config.has_python_client]
 
 # Together, these two lists have every supported pair of values. A test names the pairs that are missing.
 BEFORE_EACH_COMMIT = _named("""

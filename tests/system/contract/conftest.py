@@ -1,4 +1,4 @@
-"""Promises aren't in test files, but their assertions should explain themselves, too."""
+"""Enable pytest's assertion rewriting for the contract checks, which aren't in test files."""
 
 import pytest
 

@@ -1,14 +1,14 @@
-"""A store of real processes in one configuration, and what an operator does with it.
+"""A deployment of real processes in one configuration, with helpers for operator actions.
 
-| topology | groups (nodes)        | clients ask | their keys are in |
-|----------|-----------------------|-------------|-------------------|
-| one      | g1 (1)                | g1          | g1                |
-| three    | g1 (3)                | g1          | g1                |
-| through  | g1 (1), g2 (1), g3 (3)| g2          | g3                |
-| moving   | g1 (1), g2 (3)        | g2          | g1 and g2 in turn |
+| topology | groups (nodes)         | clients connect to | their keys are in     |
+|----------|------------------------|--------------------|-----------------------|
+| one      | g1 (1)                 | g1                 | g1                    |
+| three    | g1 (3)                 | g1                 | g1                    |
+| through  | g1 (1), g2 (1), g3 (3) | g2                 | g3                    |
+| moving   | g1 (1), g2 (3)         | g2                 | g1 and g2 alternately |
 
-With mutual TLS, only the home cluster g1 has the root token. The others learn from it that credentials are
-required.
+With mutual TLS, only the home cluster g1 has the root token. The other groups learn from g1 that credentials
+are required.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from tests.system.contract import front_ends, program
 from tests.system.contract.configurations import Api, Configuration, Security, Topology
 from tests.system.contract.front_ends import LONG_TTL_S, Endpoint, Failure, FrontEnd, Rest, User
 
-TAG = "{contract}"  # all keys of the promises begin with it, so they are in one shard
+TAG = "{contract}"  # common prefix that puts all promises' keys in one shard
 SHARD = zlib.crc32(TAG[1:-1].encode()) >> 24
 GROUP_SIZES = {Topology.ONE: [1], Topology.THREE: [3], Topology.THROUGH: [1, 1, 3], Topology.MOVING: [1, 3]}
 FRONT_ENDS: dict[Api, type[FrontEnd]] = {
@@ -52,15 +52,15 @@ class Node(NodeProcess):
     """``raftkv serve``, or a program that embeds a node."""
 
     settings: dict[str, Any]  # further options, by their names in ``raftkv.Config``
-    program_port = 0  # not 0: it is embedded
-    machine: program.Idle | None = None  # the program's own
+    program_port = 0  # nonzero if the node is embedded
+    machine: program.Idle | None = None  # the embedding program's custom state machine
 
     @property
     def endpoint(self) -> Endpoint:
         return Endpoint(self.url, self.program_port)
 
     def _spawn(self, wrapper: Sequence[str], output: int | IO[bytes]) -> None:
-        flags = {each.name: each.opts[0] for each in serve.params}
+        flags = {parameter.name: parameter.opts[0] for parameter in serve.params}
         options = [
             flags[name] + ("" if value is True else f"={value}") + ("ms" if name.endswith("_ms") else "")
             for name, value in self.settings.items()
@@ -75,7 +75,7 @@ class Node(NodeProcess):
 
 
 class Deployment:
-    """``origins.deployed`` builds one."""
+    """The nodes, users and clients of one configuration. Built by ``origins.deployed``."""
 
     def __init__(self, configuration: Configuration, directory: Path) -> None:
         self.configuration = configuration
@@ -89,7 +89,7 @@ class Deployment:
         self._moving: asyncio.Task[None] | None = None
         self._commands = count()
         self._moves = 0
-        self._group = "g1"  # that has the shard
+        self._group = "g1"  # the shard's current owner
         self._may_move = asyncio.Lock()
 
     # -- nodes ---------------------------------------------------------------------------------------------
@@ -104,21 +104,21 @@ class Deployment:
 
     @property
     def entries(self) -> list[Node]:
-        """The nodes that clients ask."""
+        """The nodes that clients connect to."""
         return self.groups.get("g2", self.home)
 
     @property
     def owners(self) -> list[Node]:
-        """The nodes that have the clients' keys. Faults are for them."""
+        """The nodes that store the clients' keys. Faults are injected into these nodes."""
         return list(self.groups.values())[-1]
 
     def plan_group(self, name: str, size: int) -> list[Node]:
-        """The nodes of a new cluster, not started."""
+        """Configure the nodes of a new cluster without starting them."""
         (self.directory / name).mkdir()
         nodes = Node.plan_cluster(self.directory / name, size)
         for node in nodes:
             node.group = name
-            # These timeouts never run out, so only the timeout of a request itself can end it.
+            # These timeouts never expire, so only a request's own timeout can end the request.
             timeouts = "request_timeout_ms", "max_request_timeout_ms", "drain_ms"
             node.settings = dict.fromkeys(timeouts, LONG_TTL_S * 1000)
             node.settings["work_budget"] = 10_000  # so that a transaction can exceed it
@@ -137,7 +137,7 @@ class Deployment:
 
     @asynccontextmanager
     async def spare_cluster(self, machine: program.Idle | None = None) -> AsyncIterator[Node]:
-        """A new cluster of one node, which isn't part of the store."""
+        """Run a new single-node cluster that isn't part of the store."""
         (node,) = self.plan_group(f"spare{len(self._all_nodes)}", 1)
         node.machine = machine
         try:
@@ -147,7 +147,7 @@ class Deployment:
             node.kill()
 
     async def start(self, nodes: Sequence[Node], probe: str = "/readyz") -> None:
-        """Start or resume those that need it, and wait until all pass the probe."""
+        """Start dead nodes, resume paused nodes, and wait until all pass the probe."""
         for node in nodes:
             node.resume() if node.alive else node.start()
         for node in nodes:
@@ -156,7 +156,7 @@ class Deployment:
                 await until(partial(_listens, node.program_port), f"the program of {node.title} listens")
 
     async def stop(self, nodes: Sequence[Node]) -> None:
-        """SIGTERM. They must exit with 0."""
+        """Send SIGTERM, and assert that the nodes exit with status 0."""
         for node in nodes:
             node.signal(signal.SIGTERM)
         await until(lambda: not any(node.alive for node in nodes), "the nodes stop")
@@ -169,25 +169,25 @@ class Deployment:
             await self.eventually(partial(self.rest(self.admin, node).get, TAG))
 
     async def leader(self) -> Node:
-        """Of the ``owners``, which must all run."""
+        """Wait for the ``owners``, which must all be running, to agree on a leader, and return it."""
         clients = {node: self.rest(self.admin, node) for node in self.owners}
-        found = []
+        leaders = []
 
         async def agreed() -> bool:
-            names = {(await each.request("GET", "/v1/status"))["leader"] for each in clients.values()}
-            found[:] = [node for node in clients if {node.name} == names]
-            return bool(found)
+            names = {(await client.request("GET", "/v1/status"))["leader"] for client in clients.values()}
+            leaders[:] = [node for node in clients if {node.name} == names]
+            return bool(leaders)
 
         await until(agreed, "the nodes agree on a leader")
-        return found[0]
+        return leaders[0]
 
     async def carried_calls(self) -> int:
-        """How many calls the nodes, which must all run, have answered over WebSockets since their start."""
+        """Count the calls served over WebSockets since startup. All nodes must be running."""
         pages = [await self.rest(self.admin, node).request("GET", "/metrics") for node in self.nodes]
         return sum(int(metric_in(page.decode(), "raftkv_websocket_calls_total")) for page in pages)
 
     async def eventually(self, call: Callable[[], Awaitable[Any]]) -> Any:
-        """Repeat a call until it doesn't fail."""
+        """Retry a call until it succeeds."""
         results: list[Any] = []
 
         async def succeeds() -> bool:
@@ -206,32 +206,32 @@ class Deployment:
     # -- clients, which are closed after each promise --------------------------------------------------------
 
     def key(self, name: str = "") -> str:
-        """A key, prefix or lock that no other promise uses."""
+        """Return a key, prefix or lock name that no other promise uses."""
         return self.prefix + name
 
     def connect(self, user: User | None = None, *nodes: Node, timeout_s: float = DEADLINE_S) -> FrontEnd:
-        """The configuration's front end. Default: as ``app``, at the ``entries``."""
-        kind = FRONT_ENDS[self.configuration.api]
-        if kind is front_ends.Embedded and user not in (None, self.app):
-            kind = front_ends.AsyncClient  # ``node.database`` is for the program itself: users use its port
+        """Open the configuration's front end, by default as ``app`` and against the ``entries``."""
+        cls = FRONT_ENDS[self.configuration.api]
+        if cls is front_ends.Embedded and user not in (None, self.app):
+            cls = front_ends.AsyncClient  # ``node.database`` is for the program itself: users use its port
         options: dict[str, Any] = {}
         if self.configuration.has_python_client:
             options = {"opening_key": TAG} if self.configuration.websocket else {"websocket": False}
-        return self.opened(kind, user or self.app, nodes or self.entries, timeout_s, **options)
+        return self.opened(cls, user or self.app, nodes or self.entries, timeout_s, **options)
 
     def rest(self, user: User, *nodes: Node) -> Rest:
-        """For what only the REST API has. Default: at the ``entries``."""
+        """Open a client for REST-only operations, by default against the ``entries``."""
         return self.opened(Rest, user, nodes or self.entries)
 
     def opened(
         self,
-        kind: type[SomeFrontEnd],
+        cls: type[SomeFrontEnd],
         user: User,
         nodes: Sequence[Node],
         timeout_s: float = DEADLINE_S,
         **options: Any,
     ) -> SomeFrontEnd:
-        client = kind([node.endpoint for node in nodes], user, timeout_s, **options)
+        client = cls([node.endpoint for node in nodes], user, timeout_s, **options)
         self._clients.push_async_callback(client.close)
         return client
 
@@ -283,21 +283,21 @@ class Deployment:
             self.root = self.admin = replace(self.stranger("root"), token=token)
 
     def stranger(self, name: str) -> User:
-        """Credentials with the right form, of a user that the store doesn't have to know."""
+        """Create well-formed credentials without registering the user in the store."""
         if not self.configuration.has_tls:
             return User(name, token=secrets.token_hex(32))
         ca, cert, key = CertificateAuthority(self.directory / "tls").issue_user_cert(name)
         return User(name, ca=ca, cert=cert, key=key)
 
     async def add_user(self, name: str, *permissions: dict[str, Any], **fields: Any) -> User:
-        """Create a user, and its role of the same name. ``fields``: of ``PUT /v1/users/{name}``."""
+        """Create a user and a role of the same name. ``fields`` are sent to ``PUT /v1/users/{name}``."""
         operator = self.rest(self.admin)
         await operator.request("PUT", f"/v1/roles/{name}", json={"permissions": permissions})
         await operator.request("PUT", f"/v1/users/{name}", json={"roles": [name], **fields})
         return await self.credentials(name)
 
     async def credentials(self, name: str) -> User:
-        """New ones for an existing user."""
+        """Issue new credentials for an existing user."""
         if self.configuration.security != Security.TOKENS:
             return self.stranger(name)
         created = await self.rest(self.admin).request("POST", "/v1/tokens", json={"user": name})
@@ -306,7 +306,7 @@ class Deployment:
     # -- the shard of the promises' keys ---------------------------------------------------------------------
 
     async def move_to(self, group: str) -> None:
-        """Return when the shard is there."""
+        """Move the shard to ``group``, and wait for the move to complete."""
         operator = Rest([node.endpoint for node in self.home], self.admin)
 
         async def has_arrived() -> bool:
@@ -329,34 +329,34 @@ class Deployment:
         self._moving = asyncio.create_task(move())
 
     async def move_once(self) -> None:
-        """For ``shard_at_rest``: move the shard to the other group, if it is one that moves."""
+        """Move the shard to the other group in the moving topology. Use inside ``shard_at_rest``."""
         if self._moving is not None:
             await self.move_to("g1" if self._group == "g2" else "g2")
             self._moves += 1
 
     async def after_a_move(self) -> None:
-        """If the shard keeps moving, return when it has changed its group."""
+        """In the moving topology, wait until the shard has moved to another group."""
         if (moving := self._moving) is not None:
-            enough = self._moves + 2  # the current move may be complete already
-            await until(lambda: self._moves >= enough or moving.done(), "the shard moves")
+            target_moves = self._moves + 2  # the current move may be complete already
+            await until(lambda: self._moves >= target_moves or moving.done(), "the shard moves")
             if moving.done():
                 moving.result()
 
     @asynccontextmanager
     async def shard_at_rest(self) -> AsyncIterator[None]:
-        """In the block, the ``owners`` have the shard until ``move_once``."""
+        """Pin the shard to the ``owners``. Inside the block, only ``move_once`` moves it."""
         async with self._may_move:
             if self._moving is not None:
                 await self.move_to("g2")
             yield
 
-    # -- the end ---------------------------------------------------------------------------------------------
+    # -- teardown --------------------------------------------------------------------------------------------
 
     def logs(self) -> str:
         return "\n".join(f"--- {node.log_path}\n{node.log_tail(5)}" for node in self._all_nodes)
 
     def tracebacks(self) -> list[Path]:
-        """The logs that have one."""
+        """Return the paths of the logs that contain a traceback."""
         paths = [node.log_path for node in self._all_nodes if node.log_path.exists()]
         return [path for path in paths if "Traceback" in path.read_text(errors="replace")]
 
@@ -373,7 +373,7 @@ def urls(nodes: Sequence[Node]) -> str:
 
 
 def may(actions: str, prefix: str) -> dict[str, Any]:
-    """A permission. ``actions``: such as "read,write"."""
+    """Build a permission from comma-separated ``actions``, such as "read,write"."""
     return {"actions": actions.split(","), "prefix": prefix}
 
 

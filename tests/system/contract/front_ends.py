@@ -1,7 +1,7 @@
-"""One small interface to a store, and an adapter for each way in which programs use one.
+"""A minimal store interface, with an adapter for each client API.
 
-Adapters only translate. They repeat no request, except as the documentation tells clients to: a watch
-resumes at another node, and a client of etcd logs in again.
+Adapters only translate. They never retry, except where the documentation tells clients to: a watch resumes on
+another node, and an etcd client logs in again.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ from tests.support.client.carried import CarriedCalls
 from tests.support.etcd.grpc_client import message_types
 from tests.support.waiting import DEADLINE_S
 
-LONG_TTL_S = 3600  # no promise takes as long
+LONG_TTL_S = 3600  # longer than any promise runs
 APPLIED = "applied"
 NOT_APPLIED = "not_applied"
 UNKNOWN = "unknown"
-# What a client may be told when nodes fail.
+# Error codes that a client may receive when nodes fail.
 UNAVAILABLE = ("unreachable", "no_quorum", "timeout", "shutting_down", "moved")
 
 
 class Failure(Exception):
-    """``code``: as in the REST API, or "unreachable"."""
+    """A failed request. ``code`` is a REST API error code, or "unreachable"."""
 
     def __init__(self, code: str, outcome: str, detail: str) -> None:
         super().__init__(f"{code} ({outcome}): {detail}")
@@ -71,7 +71,7 @@ class Endpoint(NamedTuple):
 
 @dataclass(frozen=True)
 class User:
-    """What a client shows, and the CA that it trusts."""
+    """A client's credentials and trusted CA."""
 
     name: str = ""
     token: str | None = None
@@ -91,7 +91,7 @@ class User:
 
 
 class FrontEnd(ABC):
-    """Every method raises ``Failure``. After a node has failed, the next request goes to the next one."""
+    """Base adapter. Methods raise ``Failure``. After a node fails, requests go to the next node."""
 
     def __init__(self, endpoints: Sequence[Endpoint], user: User, timeout_s: float = DEADLINE_S) -> None:
         self.endpoints = list(endpoints)
@@ -100,7 +100,7 @@ class FrontEnd(ABC):
 
     @property
     def carried_calls(self) -> int:
-        """How many of its calls were answered over a WebSocket."""
+        """The number of calls served over a WebSocket."""
         return 0
 
     def use_next_node(self) -> None:
@@ -117,7 +117,7 @@ class FrontEnd(ABC):
         idempotency_key: str | None = None,
         replicated: str = "majority",
     ) -> int:
-        """Returns the revision."""
+        """Write a key, and return the revision."""
 
     @abstractmethod
     async def get(self, key: str, *, stale: bool = False, revision: int | None = None) -> Entry | None: ...
@@ -130,11 +130,11 @@ class FrontEnd(ABC):
 
     @abstractmethod
     async def transact(self, values: Mapping[str, str]) -> int:
-        """Put all of them in one transaction. Returns the revision."""
+        """Write all values in one transaction, and return the revision."""
 
     @abstractmethod
     async def grant(self, ttl_s: int, key: str) -> int:
-        """Returns a lease for keys in the shard of ``key``."""
+        """Grant a lease for keys in the shard of ``key``."""
 
     @abstractmethod
     async def renew(self, lease: int) -> None: ...
@@ -144,15 +144,15 @@ class FrontEnd(ABC):
 
     @abstractmethod
     def lock(self, name: str) -> AbstractAsyncContextManager[int]:
-        """Wait for the lock, and hold it in the block. Gives its fencing token."""
+        """Acquire the lock for the duration of the block, and yield its fencing token."""
 
     @abstractmethod
     async def waiters(self, name: str) -> int:
-        """How many clients wait for the lock."""
+        """Count the clients waiting for the lock."""
 
     @abstractmethod
     def watch(self, prefix: str) -> AbstractAsyncContextManager[AsyncIterator[Change]]:
-        """Gives the changes since the beginning of the block."""
+        """Yield an iterator over the changes since the start of the block."""
 
     @abstractmethod
     async def close(self) -> None: ...
@@ -163,7 +163,7 @@ def _given(**options: Any) -> dict[str, Any]:
 
 
 class Rest(FrontEnd):
-    """Plain HTTP. It has no timeout of its own: the node must respond."""
+    """Plain HTTP without a client-side timeout, so the node must respond."""
 
     def __init__(self, endpoints: Sequence[Endpoint], user: User, timeout_s: float = DEADLINE_S) -> None:
         super().__init__(endpoints, user, timeout_s)
@@ -180,7 +180,7 @@ class Rest(FrontEnd):
     async def _send_once(
         self, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
     ) -> aiohttp.ClientResponse:
-        """aiohttp would repeat a PUT after its own errors."""
+        """Stop aiohttp from retrying a PUT after a connection error."""
         with self._connection_errors():
             return await send(request)
 
@@ -198,14 +198,14 @@ class Rest(FrontEnd):
         with self._connection_errors():
             async with self._session.request(method, self.endpoints[0].url + path, **more) as response:
                 if not response.ok:
-                    if response.content_type != "application/problem+json":  # a probe's
+                    if response.content_type != "application/problem+json":  # from a health probe
                         raise Failure(f"HTTP {response.status}", UNKNOWN, await response.text())
                     error = await response.json()
                     raise Failure(error["code"], error["outcome"], error["detail"])
                 yield response
 
     async def request(self, method: str, path: str, query: Mapping[str, Any] = {}, **more: Any) -> Any:
-        """Returns the JSON document, or else the bytes. ``more``: for aiohttp."""
+        """Return the decoded JSON response, or else the raw bytes. ``more`` is passed to aiohttp."""
         if path.startswith("/v1/") and path != "/v1/status":
             query = {"timeout": f"{self.timeout_s}s", **query}
         async with self._open(method, path, params=query, **more) as response:
@@ -233,13 +233,13 @@ class Rest(FrontEnd):
         await self.request("DELETE", f"/v1/kv/{quote(key)}")
 
     async def scan(self, prefix: str) -> dict[str, Entry]:
-        found = {}
+        entries = {}
         query = {"prefix": prefix, "limit": 1000}
         while True:
             page = await self.request("GET", "/v1/kv", query)
-            found |= {item["key"]: self._entry(item) for item in page["items"]}
+            entries |= {item["key"]: self._entry(item) for item in page["items"]}
             if page["cursor"] is None:
-                return found
+                return entries
             query["cursor"] = page["cursor"]
 
     async def transact(self, values: Mapping[str, str]) -> int:
@@ -287,7 +287,10 @@ class Rest(FrontEnd):
 
 @asynccontextmanager
 async def _resumed(stream: Callable[[], Any]) -> AsyncIterator[AsyncIterator[Change]]:
-    """``stream`` opens a watch where the last one ended. It gives None for events that aren't changes."""
+    """Resume a watch across node failures.
+
+    ``stream`` opens a watch where the previous watch ended, and yields None for events that aren't changes.
+    """
     current = stream()
 
     async def changes() -> AsyncIterator[Change]:
@@ -303,7 +306,7 @@ async def _resumed(stream: Callable[[], Any]) -> AsyncIterator[AsyncIterator[Cha
             current = stream()
 
     try:
-        await anext(current)  # says that it has begun
+        await anext(current)  # the first event confirms that the watch has started
         async with aclosing(changes()) as resumed:
             yield resumed
     finally:
@@ -319,7 +322,7 @@ def _client_errors() -> Iterator[None]:
 
 
 class AsyncClient(FrontEnd):
-    """``raftkv.AsyncClient``. With a single endpoint, it doesn't look for others."""
+    """Adapter for ``raftkv.AsyncClient``. With a single endpoint, node discovery is disabled."""
 
     made: Any = raftkv.AsyncClient
 
@@ -339,7 +342,7 @@ class AsyncClient(FrontEnd):
         super().__init__(endpoints, user, timeout_s)
         login = {"user": user.name, "password": user.password} if user.password else {"token": user.token}
         tls = {"ca": user.ca, "cert": user.cert, "key": user.key}
-        urls = [each.url for each in endpoints]
+        urls = [endpoint.url for endpoint in endpoints]
         options = {"timeout": timeout_s, "learn": len(urls) > 1, "websocket": websocket}
         self._client = self.made(urls, **options, **login, **tls)
         self._carried = CarriedCalls(self._client)
@@ -351,7 +354,7 @@ class AsyncClient(FrontEnd):
         return self._carried.count
 
     async def _open_socket(self) -> None:
-        """A client whose reads fail gets no socket. Some promises are about such clients."""
+        """Read until a WebSocket is open. Stop if a read fails, as some promises use rejected clients."""
         async with self._opening:
             key, self._opening_key = self._opening_key, None
             deadline_s = time.monotonic() + DEADLINE_S
@@ -425,7 +428,7 @@ class AsyncClient(FrontEnd):
                 yield changes
 
     async def _changes(self, poll: Callable[[float], Any]) -> AsyncIterator[Change]:
-        """A client's watch waits until it is permitted again, so its refusal is taken from the setbacks."""
+        """Yield changes. A denied watch keeps retrying, so raise its error from ``background_errors``."""
         while True:
             if (event := await self._call(poll, 0.05)) is not None:
                 yield Change(event.key, event.item and event.item.text)
@@ -439,16 +442,16 @@ class AsyncClient(FrontEnd):
 
 
 class Client(AsyncClient):
-    """``raftkv.Client``. It has the same methods, which block: each call gets a thread."""
+    """Adapter for the blocking ``raftkv.Client``. Each call runs in a separate thread."""
 
     made = raftkv.Client
 
     async def _run(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         thread = ThreadPoolExecutor(1)
-        called = thread.submit(method, *arguments, **options)
+        future = thread.submit(method, *arguments, **options)
         thread.shutdown(wait=False)
         with _client_errors():
-            return await asyncio.wrap_future(called)
+            return await asyncio.wrap_future(future)
 
     async def _all(self, items: Any) -> list[Any]:
         return await self._call(list, items)
@@ -497,8 +500,8 @@ class Embedded(AsyncClient):
     async def get(self, key: str, *, stale: bool = False, revision: int | None = None) -> Entry | None:
         if stale:
             return await super().get(key, stale=stale, revision=revision)
-        found = await self._here_or_there("get", key=key, revision=revision)
-        return found and Entry(*found)
+        fields = await self._here_or_there("get", key=key, revision=revision)
+        return fields and Entry(*fields)
 
     async def delete(self, key: str) -> None:
         await self._here_or_there("delete", key=key)
@@ -513,7 +516,7 @@ class Embedded(AsyncClient):
         await self._here_or_there("revoke", lease=lease)
 
 
-# Clients of etcd recognize errors by their text.
+# etcd clients recognize errors by their text.
 _ETCD_ERRORS = {
     "invalid auth token": "unauthenticated",
     "user name is empty": "unauthenticated",
@@ -557,7 +560,7 @@ class Etcd(FrontEnd):
             )
 
     async def _stream(self, name: str, timeout_s: float | None, /, **fields: Any) -> AsyncIterator[Any]:
-        """The responses to one request."""
+        """Send one request, and yield its responses."""
         secret = self.user.password or self.user.token
         if secret and not self._login and name != "Authenticate":
             login = await self._call("Authenticate", name=self.user.name, password=secret)
@@ -580,7 +583,7 @@ class Etcd(FrontEnd):
 
     async def _call(self, name: str, /, **fields: Any) -> Any:
         timeout_s = None if name == "Lock" else self.timeout_s
-        (response,) = [each async for each in self._stream(name, timeout_s, **fields)]
+        (response,) = [message async for message in self._stream(name, timeout_s, **fields)]
         return response
 
     async def put(
@@ -615,7 +618,7 @@ class Etcd(FrontEnd):
 
     async def transact(self, values: Mapping[str, str]) -> int:
         puts = [
-            {"request_put": {"key": key.encode(), "value": each.encode()}} for key, each in values.items()
+            {"request_put": {"key": key.encode(), "value": value.encode()}} for key, value in values.items()
         ]
         return (await self._call("Txn", success=puts)).header.revision
 

@@ -1,4 +1,4 @@
-"""The promises of docs/reference/guarantees.md."""
+"""Contract checks for the guarantees in docs/reference/guarantees.md."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ promise = PAGE.promise
 
 RESTORE = "the cluster is restored from a backup, or recovered"
 
-# Rows whose faults can't be caused from outside of a process, and what tests them instead.
+# Rows whose faults can't be injected from outside a process, and the tests that cover them instead.
 TESTED_ELSEWHERE = {
     "the network loses, repeats, delays or reorders messages": "tests/unit/sim",
     "system clocks jump or disagree": "tests/unit/sim",
@@ -127,11 +127,11 @@ async def one_of_several_conditional_writes_wins(store: Store) -> None:
     key = store.key()
     clients = [store.connect(None, node) for node in store.nodes * 2]
     revision = await clients[0].put(key, "")
-    writes = (client.put(key, str(at), if_revision=revision) for at, client in enumerate(clients))
+    writes = (client.put(key, str(index), if_revision=revision) for index, client in enumerate(clients))
     results = await asyncio.gather(*writes, return_exceptions=True)
-    (winner,) = (at for at, result in enumerate(results) if isinstance(result, int))
+    (winner,) = (index for index, result in enumerate(results) if isinstance(result, int))
     assert await clients[0].get(key) == (str(winner), results.pop(winner), 2)
-    assert {(each.code, each.outcome) for each in results} == {("condition_failed", NOT_APPLIED)}
+    assert {(failure.code, failure.outcome) for failure in results} == {("condition_failed", NOT_APPLIED)}
 
 
 @promise("2xx", 'error with `"outcome": "not_applied"`', when=lambda c: c.has_python_client)
@@ -169,7 +169,7 @@ async def concurrent_calls_keep_their_own_results(store: Store) -> None:
                 await client.get("forbidden")
 
     async def call_together() -> int:
-        """Returns how many of the calls were answered over a WebSocket."""
+        """Run all callers concurrently, and return the number of calls served over a WebSocket."""
         prefix = store.key(f"{next(rounds)}/")
         callers = (write, transact, read, break_rules, intrude) * 4
         before = client.carried_calls
@@ -197,19 +197,19 @@ async def a_stale_read_includes_the_nodes_own_writes(store: Store) -> None:
             assert (await client.get(store.key(), stale=True) or ())[:2] == (str(number), revision)
 
 
-@promise("safe retries", when=lambda c: c.api != Api.ETCD)  # it has no idempotency keys
+@promise("safe retries", when=lambda c: c.api != Api.ETCD)  # etcd's API has no idempotency keys
 async def a_repeated_write_is_applied_once(store: Store) -> None:
     key = store.key()
-    once = "a write that is repeated"
-    revision = await store.connect().put(key, "v", idempotency_key=once)
+    idempotency_key = "a write that is repeated"
+    revision = await store.connect().put(key, "v", idempotency_key=idempotency_key)
     await store.after_a_move()
     (await store.leader()).kill()
     await store.heal()
     for node in store.nodes:
         client = store.connect(None, node)
-        assert await client.put(key, "v", idempotency_key=once) == revision
+        assert await client.put(key, "v", idempotency_key=idempotency_key) == revision
         with refused("token_reused"):
-            await client.put(key, "another value", idempotency_key=once)
+            await client.put(key, "another value", idempotency_key=idempotency_key)
     assert await client.get(key) == Entry("v", revision, version=1)
 
 
@@ -220,9 +220,9 @@ async def too_much_work_is_refused(store: Store) -> None:
     with refused("too_costly"):
         await client.transact(values)
     assert await client.scan(store.key()) == {}
-    some = dict(list(values.items())[:100])
-    revision = await client.transact(some)
-    assert await client.scan(store.key()) == dict.fromkeys(some, Entry("v", revision, version=1))
+    small_batch = dict(list(values.items())[:100])
+    revision = await client.transact(small_batch)
+    assert await client.scan(store.key()) == dict.fromkeys(small_batch, Entry("v", revision, version=1))
 
 
 @promise("exclusive locks")
@@ -276,19 +276,19 @@ async def a_lock_goes_to_the_next_client_that_still_waits(store: Store) -> None:
 async def a_lease_expires_but_not_early(store: Store) -> None:
     client = store.connect()
     key = store.key()
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     lease = await client.grant(1, key)
-    with suppress(Failure):  # on a busy machine, it may be too late for these
+    with suppress(Failure):  # on a busy machine, the lease may have expired already
         await client.put(key, "v", lease=lease)
         renewed_s = time.monotonic()
         await client.renew(lease)
-        began_s = renewed_s
+        started_s = renewed_s
 
     async def is_gone() -> bool:
         return await client.get(key) is None
 
     await until(is_gone, "the key expires")
-    assert time.monotonic() - began_s >= 1
+    assert time.monotonic() - started_s >= 1
     with refused("no_such_lease"):
         await client.renew(lease)
 
@@ -298,7 +298,7 @@ async def a_lease_expires_but_not_early(store: Store) -> None:
 
 @promise("complete watches")
 async def a_watch_gets_each_change_once_and_in_order(store: Store) -> None:
-    """Also if its shard moves away and back, and its node crashes."""
+    """The guarantee holds even if the shard moves away and back, and the watcher's node crashes."""
     prefix = store.key()
     victim = await store.leader()
     watcher = store.connect(None, *sorted(store.entries, key=lambda node: node is not victim))
@@ -308,14 +308,14 @@ async def a_watch_gets_each_change_once_and_in_order(store: Store) -> None:
         await store.heal()
 
     async with store.shard_at_rest(), watcher.watch(prefix) as changes:
-        for turn, event in enumerate((store.move_once, store.move_once, crash)):
+        for phase, event in enumerate((store.move_once, store.move_once, crash)):
             client = store.connect()
-            made = [Change(f"{prefix}{number % 2}", f"{turn}.{number}") for number in range(4)]
-            for key, value in made:
+            puts = [Change(f"{prefix}{number % 2}", f"{phase}.{number}") for number in range(4)]
+            for key, value in puts:
                 await client.put(key, value)
             await event()
             await store.connect().delete(f"{prefix}0")
-            assert [await anext(changes) for _ in range(5)] == [*made, Change(f"{prefix}0", None)]
+            assert [await anext(changes) for _ in range(5)] == [*puts, Change(f"{prefix}0", None)]
 
 
 @promise(
@@ -333,7 +333,8 @@ async def the_others_continue_when_the_leader_crashes(store: Store) -> None:
         await patient.progress()
         await register.progress()
         await store.after_a_move()
-    if not store.configuration.is_sharded:  # else they may have been forwarded to the leader
+    # otherwise requests may have been forwarded to the leader
+    if not store.configuration.is_sharded:
         assert not patient.failures
 
 
@@ -357,7 +358,7 @@ async def stale_reads_show_a_write_that_all_have_confirmed(store: Store) -> None
     readers = [store.connect(None, node) for node in store.owners]
     for version, writer in enumerate(writers * 3, 1):
         written = Entry(f"v{version}", await writer.put(key, f"v{version}", replicated="all"), version)
-        assert await asyncio.gather(*(each.get(key, stale=True) for each in readers)) == [written] * len(
+        assert await asyncio.gather(*(reader.get(key, stale=True) for reader in readers)) == [written] * len(
             readers
         )
 
@@ -394,7 +395,7 @@ async def a_write_names_the_member_that_has_not_confirmed_it(store: Store) -> No
 
 @promise("a process is paused", when=lambda c: c.is_replicated)
 async def a_paused_leader_returns_no_old_value(store: Store) -> None:
-    """The requests wait in its sockets, so it may get them before it hears of its successor."""
+    """Requests queue in the old leader's sockets, so it may read them before learning of its successor."""
     key = store.key()
     async with store.shard_at_rest():
         leader = await store.leader()
@@ -406,7 +407,7 @@ async def a_paused_leader_returns_no_old_value(store: Store) -> None:
         await writer.put(key, "new")
         reads = asyncio.gather(*(reader.get(key) for reader in readers))
         late = asyncio.create_task(readers[0].put(store.key("late"), "v"))
-        await writer.get(key)  # meanwhile, they are sent
+        await writer.get(key)  # gives the requests time to be sent
         leader.resume()
         assert {entry.value for entry in await reads} == {"new"}
         assert Entry("v", await late, version=1) == await writer.get(store.key("late"))
@@ -437,15 +438,15 @@ async def acknowledged_writes_survive_a_crash_of_all_nodes(store: Store) -> None
 async def a_minority_serves_only_stale_reads(store: Store) -> None:
     key = store.key()
     async with store.shard_at_rest():
-        left = await store.leader()
-        asked = left if left in store.entries else store.entries[0]
-        patient = store.connect(None, asked)
-        hasty = store.connect(None, asked, timeout_s=0.5)
+        survivor = await store.leader()
+        entry_node = survivor if survivor in store.entries else store.entries[0]
+        patient = store.connect(None, entry_node)
+        hasty = store.connect(None, entry_node, timeout_s=0.5)
         committed = Entry("committed", await patient.put(key, "committed"), version=1)
-        await store.eventually(lambda: hasty.get(key))  # it has logged in
-        assert await store.connect(None, left).get(key) == committed
-        kill_all([node for node in store.owners if node is not left])
-        # If the nodes ignored the timeout of a request, these would outlast the test.
+        await store.eventually(lambda: hasty.get(key))  # ensures that the client has logged in
+        assert await store.connect(None, survivor).get(key) == committed
+        kill_all([node for node in store.owners if node is not survivor])
+        # If the nodes ignored request timeouts, these calls would hang until the test times out.
         with pytest.raises(Failure) as write:
             await hasty.put(key, "uncommitted")
         with refused(*UNAVAILABLE):
@@ -462,11 +463,11 @@ async def the_time_without_a_leader_does_not_count_for_leases(store: Store) -> N
     outage_s = 1.5
     operator = store.rest(store.admin)
     async with store.shard_at_rest():
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         lease = await store.connect().grant(LONG_TTL_S, store.key())
         kill_all(store.owners)
         killed_s = time.monotonic()
         await until(lambda: time.monotonic() > killed_s + outage_s, "the outage is over")
         await store.heal()
         remaining_s = (await operator.request("GET", f"/v1/leases/{lease}"))["remaining_ms"] / 1000
-        assert LONG_TTL_S - remaining_s <= time.monotonic() - began_s - outage_s
+        assert LONG_TTL_S - remaining_s <= time.monotonic() - started_s - outage_s

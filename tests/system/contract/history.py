@@ -1,4 +1,4 @@
-"""The promises of docs/guide/history.md. Changes are made through the configuration's front end."""
+"""Contract checks for docs/guide/history.md. Writes go through the configuration's front end."""
 
 from __future__ import annotations
 
@@ -19,45 +19,47 @@ promise = PAGE.promise
 
 
 class History:
-    """With the configuration's client, or else over REST: etcd's API has no such requests."""
+    """History operations through the configuration's Python client, or else REST: etcd's API has none."""
 
     def __init__(self, store: Store, user: User | None = None) -> None:
         self._rest = store.rest(user or store.app)
         self._python = store.connect(user)
 
     async def _call(self, name: str, **arguments: Any) -> Any:
-        """None: there is no client."""
+        """Call a ``client.history`` method. Return None if the front end has no Python client."""
         if not isinstance(python := self._python, front_ends.AsyncClient):
             return None
         return await python._call(getattr(python._client.history, name), **arguments) or True
 
     async def versions(self, key: str) -> list[dict[str, Any]]:
-        found = await self._call("versions", key=key)
-        page = found.document if found else await self._rest.request("GET", "/v1/history", {"key": key})
+        result = await self._call("versions", key=key)
+        page = result.document if result else await self._rest.request("GET", "/v1/history", {"key": key})
         return list(page["versions"])
 
     async def values(self, key: str) -> list[str | None]:
-        return [each["item"] and each["item"]["value"] for each in await self.versions(key)]
+        return [version["item"] and version["item"]["value"] for version in await self.versions(key)]
 
-    async def at(self, prefix: str, moment: str) -> dict[str, str]:
+    async def at(self, prefix: str, timestamp: str) -> dict[str, str]:
         if isinstance(python := self._python, front_ends.AsyncClient):
-            return {each.key: each.text for each in await python._all(python._client.scan(prefix, at=moment))}
-        page = await self._rest.request("GET", "/v1/kv", {"prefix": prefix, "at": moment})
-        return {each["key"]: each["value"] for each in page["items"]}
+            return {
+                item.key: item.text for item in await python._all(python._client.scan(prefix, at=timestamp))
+            }
+        page = await self._rest.request("GET", "/v1/kv", {"prefix": prefix, "at": timestamp})
+        return {item["key"]: item["value"] for item in page["items"]}
 
-    async def preview(self, prefix: str, moment: str) -> tuple[str, str]:
-        if found := await self._call("diff", prefix=prefix, since=moment):
-            return found.since, found.until
-        page = await self._rest.request("GET", "/v1/diff", {"prefix": prefix, "from": moment})
+    async def preview(self, prefix: str, timestamp: str) -> tuple[str, str]:
+        if diff := await self._call("diff", prefix=prefix, since=timestamp):
+            return diff.since, diff.until
+        page = await self._rest.request("GET", "/v1/diff", {"prefix": prefix, "from": timestamp})
         return page["from_moment"], page["to_moment"]
 
     async def rollback(self, prefix: str, to: str, unchanged_since: str = "0s") -> dict[str, str]:
-        """Returns the skipped keys."""
+        """Roll back a prefix, and return the skipped keys with their reasons."""
         query = {"prefix": prefix, "to": to, "unchanged_since": unchanged_since}
-        if found := await self._call("rollback", **query):
-            return dict(found.skipped)
+        if result := await self._call("rollback", **query):
+            return dict(result.skipped)
         page = await self._rest.request("POST", "/v1/rollback", query)
-        return {each["key"]: each["reason"] for each in page["skipped"]}
+        return {skipped["key"]: skipped["reason"] for skipped in page["skipped"]}
 
     async def purge(self, key: str) -> None:
         if not await self._call("purge", key=key):
@@ -65,7 +67,7 @@ class History:
 
 
 async def moment_of(store: Store, key: str) -> str:
-    """The time of a key's last change, once later changes get a later one in every group."""
+    """Return a key's modification time, after waiting until new writes get a later time in every group."""
     client = store.connect()
     history = History(store)
     tick = store.key()[:-1] + "-tick"
@@ -83,7 +85,7 @@ async def moment_of(store: Store, key: str) -> str:
 async def every_node_has_each_version(store: Store) -> None:
     client = store.connect()
     key = store.key("k")
-    began = datetime.now(UTC)
+    started_at = datetime.now(UTC)
     await client.put(key, "1")
     first = await moment_of(store, key)
     await store.after_a_move()
@@ -93,9 +95,9 @@ async def every_node_has_each_version(store: Store) -> None:
     assert await history.values(key) == [None, "2", "1"]
     assert await history.at(store.key(), first) == {key: "1"}
     versions = await history.versions(key)
-    assert abs((datetime.fromisoformat(first) - began).total_seconds()) < 600
+    assert abs((datetime.fromisoformat(first) - started_at).total_seconds()) < 600
     configuration = store.configuration
-    users = {each["user"] for each in versions}
+    users = {version["user"] for version in versions}
     client_user = "app" if configuration.is_secured else None
     if configuration.api != Api.EMBEDDED or configuration.topology == Topology.THROUGH:
         assert users == {client_user}  # an embedding program uses a client for the keys of other groups
@@ -105,7 +107,7 @@ async def every_node_has_each_version(store: Store) -> None:
         assert users == {None}
     for node in store.nodes:
         page = await store.rest(store.app, node).request("GET", "/v1/history", {"key": key})
-        assert [each["revision"] for each in page["versions"]] == [each["revision"] for each in versions]
+        assert [item["revision"] for item in page["versions"]] == [item["revision"] for item in versions]
 
 
 @promise("How far it reaches back", when=lambda c: c.origin in (Origin.NEW, Origin.RESTARTED))
@@ -138,9 +140,9 @@ async def a_rollback_undoes_what_its_preview_showed(store: Store) -> None:
         for _ in range(2):
             assert await history.rollback(store.key(), *preview) == {fixed: "changed", leased: "leased"}
         assert await anext(changes) == Change(deleted, "old")
-    found = await client.scan(store.key())
-    assert {key: entry.value for key, entry in found.items()} == {deleted: "old", fixed: "new"}
-    assert found[deleted].version == 1
+    entries = await client.scan(store.key())
+    assert {key: entry.value for key, entry in entries.items()} == {deleted: "old", fixed: "new"}
+    assert entries[deleted].version == 1
 
 
 @promise("Erase a leaked secret")
@@ -161,14 +163,14 @@ async def a_purged_version_is_gone_at_every_node(store: Store) -> None:
 @promise("Permissions", when=lambda c: c.is_secured)
 async def the_past_needs_the_permissions_of_the_present(store: Store) -> None:
     await store.connect().put(key := store.key("own/k"), "v")
-    moment = await moment_of(store, key)
+    timestamp = await moment_of(store, key)
     history = History(store, await store.add_user("historian", may("read", store.key("own/"))))
     assert await history.values(key) == ["v"]
     for request in (
         partial(history.versions, store.key("other")),
-        partial(history.at, store.key(), moment),
-        partial(history.preview, store.key(), moment),
-        partial(history.rollback, store.key("own/"), moment),
+        partial(history.at, store.key(), timestamp),
+        partial(history.preview, store.key(), timestamp),
+        partial(history.rollback, store.key("own/"), timestamp),
         partial(History(store).purge, key),
     ):
         with refused("permission_denied"):

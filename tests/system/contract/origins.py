@@ -1,4 +1,4 @@
-"""Build a deployment, restart, restore or import it, and remember what clients saw before."""
+"""Build a new, restarted, restored or imported deployment, and record the state clients saw earlier."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PASSWORD = "correct horse"
 
 @dataclass
 class Earlier:
-    """What clients saw before the restart, restore or import. A restore loses what is ``later``."""
+    """State that clients saw before the restart, restore or import. A restore loses the ``later`` data."""
 
     entries: dict[str, Entry] = field(default_factory=dict)
     lease: int = 0  # of ``LEASED_KEY``
@@ -51,7 +51,7 @@ class Earlier:
 
 
 class Store(Deployment):
-    """A deployment with what happened to it before: what a promise gets."""
+    """A deployment and its earlier state. Every promise receives a ``Store``."""
 
     earlier: Earlier
 
@@ -111,22 +111,22 @@ async def _create_users(store: Store) -> None:
 
 
 async def _replace_leases(store: Store) -> None:
-    """A store with leases from etcd can't be sharded."""
+    """Replace the leases imported from etcd, which prevent sharding."""
     operator = store.rest(store.admin)
-    for each in (await operator.request("GET", "/v1/leases"))["leases"]:
-        await operator.revoke(each["lease"])
+    for lease in (await operator.request("GET", "/v1/leases"))["leases"]:
+        await operator.revoke(lease["lease"])
     await store.earlier.lease_a_key(operator)
 
 
 async def _restart(store: Store) -> None:
-    """One of the owners starts from a snapshot, the others from their logs."""
+    """Restart all nodes. One of the owners recovers from a snapshot, the others from their logs."""
     await store.rest(store.admin, store.owners[0]).request("POST", "/v1/snapshot")
     await store.stop(store.nodes)
     await store.heal()
 
 
 async def _restore(store: Store) -> None:
-    """All groups lose their disks, and come back at the same addresses."""
+    """Restore all groups from a backup into new data directories, at the same addresses."""
     earlier = store.earlier
     backup = store.directory / "backup.snap"
     if store.configuration.is_secured:
@@ -144,8 +144,8 @@ async def _restore(store: Store) -> None:
     for node in store.nodes:
         node.data_dir = node.data_dir.with_name(f"{node.name}-restored")
         group = ["--group", node.group] if store.configuration.is_sharded else []
-        named = "--id", node.name, "--data-dir", node.data_dir, "--cluster", node.cluster
-        await store.run("restore", backup, *named, *group)
+        node_options = "--id", node.name, "--data-dir", node.data_dir, "--cluster", node.cluster
+        await store.run("restore", backup, *node_options, *group)
     if store.configuration.is_sharded:
         await store.start(store.nodes, "/livez")
         await store.command("shards", "confirm", user=store.root)
@@ -153,7 +153,7 @@ async def _restore(store: Store) -> None:
 
 
 async def _import(store: Store) -> None:
-    """From a real etcd, which has users if the store has."""
+    """Import from a real etcd, with authentication enabled if the store is secured."""
     with etcd(store.directory / "etcd") as source:
         client = Etcd([Endpoint(source.url)], User())
         try:

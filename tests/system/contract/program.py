@@ -1,6 +1,6 @@
-"""A program with an embedded node. It calls ``node.database`` for whoever connects to its own port.
+"""A program that embeds a node and exposes ``node.database`` on a separate port.
 
-A request is a line of JSON with a method of ``Calls`` and its arguments. So is the response.
+Requests and responses are JSON lines. A request names a method of ``Calls`` and its arguments.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raftkv import Node, RaftkvError, node_config
 
 
 class Calls:
-    """``options``: those of ``node.database``, with its ``deadline``."""
+    """Request handlers. ``options``, including ``deadline``, are passed to ``node.database``."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -52,7 +52,7 @@ class Calls:
 
 
 class Idle:
-    """A state machine of the program's own, without any state."""
+    """A stateless custom state machine."""
 
     def apply(self, time_ms: int, command: bytes) -> None: ...
 
@@ -71,6 +71,6 @@ async def serve(port: int, settings: dict[str, Any], machine: Idle | None) -> No
 
 
 def main(port: int, settings: dict[str, Any], machine: Idle | None) -> None:
-    """``settings``: the arguments of ``node_config``."""
+    """Run the program. ``settings`` are passed to ``node_config``."""
     logging.basicConfig(level="INFO")
     asyncio.run(serve(port, settings, machine))

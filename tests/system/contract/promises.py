@@ -1,4 +1,4 @@
-"""How a promise is declared, and words that promises share."""
+"""Registration of promises (checks of documented guarantees), and their shared assertion helper."""
 
 from __future__ import annotations
 
@@ -36,11 +36,10 @@ class Page:
     def promise(
         self, *headings: str, when: Callable[[Configuration], bool] = lambda _: True
     ) -> Callable[[Check], Check]:
-        """Declare a check of a promise.
+        """Register a function as the check for a promise.
 
-        ``headings`` say where the page makes the promise: each is the heading of a section, or the first cell
-        of a row. ``when`` selects the configurations in which the promise means something. It must not leave
-        out those in which the promise fails.
+        ``headings`` locate the promise on the page: each is a section heading, or the first cell of a table
+        row. ``when`` selects the configurations to which the promise applies. Never use it to skip failures.
         """
 
         def declare(check: Check) -> Check:
@@ -52,7 +51,7 @@ class Page:
 
 @contextmanager
 def refused(*codes: str, saying: str = "") -> Iterator[None]:
-    """The block must fail with one of the codes (none: any), and say that it has changed nothing."""
+    """Assert that the block fails with outcome "not_applied" and, if given, one of ``codes``."""
     with pytest.raises(Failure) as caught:
         yield
     failure = caught.value

@@ -1,4 +1,4 @@
-"""The promises of docs/guide/coordination.md and queues.md, for both clients, and for REST where it can.
+"""Contract checks for docs/guide/coordination.md and queues.md, with both Python clients and partly REST.
 
 Their keys are in the shard that moves.
 """
@@ -35,12 +35,15 @@ def has_rest(configuration: Configuration) -> bool:
 
 
 async def connect(store: Store, kind: str = "") -> tuple[Any, Any]:
-    """A client, and a function that awaits its calls. ``kind``: it may only use its keys, and ``TAG``."""
+    """Return a client, and a function that awaits its calls.
+
+    In a secured store, ``kind`` restricts the client to that recipe's keys and the ``TAG`` prefix.
+    """
     user = None
     if kind and store.configuration.is_secured:
         prefixes = (f"{kind}/{TAG}/", TAG)
         user = await store.add_user(
-            kind, *({"actions": ["read", "write", "watch"], "prefix": each} for each in prefixes)
+            kind, *({"actions": ["read", "write", "watch"], "prefix": prefix} for prefix in prefixes)
         )
     front_end = store.connect(user)
     assert isinstance(front_end, front_ends.AsyncClient)
@@ -107,7 +110,7 @@ async def a_job_is_delivered_until_it_is_acknowledged(store: Store) -> None:
 
 
 async def queue_user(store: Store, name: str, actions: str) -> User:
-    """A user that may use the queue ``NAME`` with these actions, and the promises' keys."""
+    """Return a user with ``actions`` on the queue ``NAME``, and access to the promises' keys."""
     if not store.configuration.is_secured:
         return store.app
     return await store.add_user(name, may(actions, f"queues/{TAG}/"), may("read,write", TAG))
@@ -151,7 +154,7 @@ async def a_worker_needs_only_http(store: Store) -> None:
     worker = {"lease": first["lease"]}
     acknowledged = await post("ack", receipt=first["receipt"], then=count, next=worker)
 
-    # A node that is behind may not know of the next job yet.
+    # A lagging node may not know of the next job yet.
     second = acknowledged["job"] or (await post("take", **worker))["job"]
     with refused("job_lost"):
         await post("ack", receipt=first["receipt"], then=count)
@@ -170,13 +173,13 @@ async def a_worker_needs_only_http(store: Store) -> None:
 @QUEUES_PAGE.promise("With curl", when=has_rest)
 async def a_queue_is_managed_over_http(store: Store) -> None:
     request = store.rest(await queue_user(store, "http-operator", "read,write")).request
-    jobs = [{"id": each, "value": "", "priority": number} for number, each in enumerate("aba")]
+    jobs = [{"id": job_id, "value": "", "priority": number} for number, job_id in enumerate("aba")]
     await request("PUT", f"{QUEUE}/paused")
     added = (await request("POST", f"{QUEUE}/jobs", json={"jobs": jobs}))["jobs"]
-    assert [each["added"] for each in added] == [True, True, False]
+    assert [job["added"] for job in added] == [True, True, False]
     await store.after_a_move()
     assert (await request("POST", f"{QUEUE}/take", json={"ttl": LONG_TTL_S}))["job"] is None
-    assert [each["id"] for each in (await request("GET", f"{QUEUE}/jobs"))["jobs"]] == ["b", "a"]
+    assert [job["id"] for job in (await request("GET", f"{QUEUE}/jobs"))["jobs"]] == ["b", "a"]
     assert (await request("DELETE", f"{QUEUE}/jobs"))["deleted"] == 2
     await request("DELETE", f"{QUEUE}/paused")
     stats = await request("GET", QUEUE)
@@ -193,7 +196,7 @@ async def a_producer_needs_only_write_and_sees_no_job(store: Store) -> None:
     with refused("permission_denied", saying="read"):
         await request("POST", f"{QUEUE}/take", json={"ttl": LONG_TTL_S})
 
-    # The writes of a put are the caller's own.
+    # Writes attached to a put are checked against the caller's permissions.
     with refused("permission_denied"):
         await request("POST", f"{QUEUE}/jobs", json={"value": "", "then": [{"delete": {"key": f"x/{TAG}"}}]})
     assert (await request("DELETE", f"{QUEUE}/jobs"))["deleted"] == 1

@@ -1,4 +1,4 @@
-"""The promises of docs/operations/security.md."""
+"""Contract checks for docs/operations/security.md."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ DENIED = "unauthenticated", "permission_denied"
 
 
 async def can_do_nothing(store: Store, client: FrontEnd, *codes: str) -> None:
-    """Each kind of request fails with one of the codes, and has no effect."""
+    """Assert that each type of request fails with one of ``codes``, and has no effect."""
     key = store.key("protected")
     app = store.connect()
     lease = await app.grant(LONG_TTL_S, key)
@@ -92,14 +92,14 @@ async def a_token_expires(store: Store) -> None:
     created = await store.rest(store.admin).request("POST", "/v1/tokens", json={"user": "app", "ttl": "1s"})
     client = store.connect(User("app", token=created["token"]))
 
-    async def is_refused() -> bool:
+    async def is_rejected() -> bool:
         try:
             await client.get(store.key())
         except Failure as failure:
             return failure.code == "unauthenticated"
         return False
 
-    await until(is_refused, "the token expires")
+    await until(is_rejected, "the token expires")
 
 
 # -- permissions -------------------------------------------------------------------------------------------
@@ -150,7 +150,7 @@ async def monitoring_sees_the_status_but_no_keys(store: Store) -> None:
     await can_do_nothing(store, store.connect(user), "permission_denied")
     with refused("permission_denied"):
         await store.connect(user).grant(LONG_TTL_S, store.key())
-    with refused("permission_denied"):  # it would take a place among the idempotency keys
+    with refused("permission_denied"):  # would use up a slot in the idempotency key table
         await store.rest(user).request("POST", "/v1/txn", json={"then": []}, headers={"Idempotency-Key": "k"})
     for node in store.nodes:
         for path in ("/v1/status", "/metrics"):
@@ -182,7 +182,7 @@ async def only_administrators_manage_the_store(store: Store) -> None:
 @promise("Users and roles")
 async def a_user_cannot_exceed_its_limits(store: Store) -> None:
     user = await store.add_user("limited", may("read", TAG), limits={"requests_per_s": 1})
-    client = store.rest(user, store.entries[0])  # the Python clients would wait and repeat
+    client = store.rest(user, store.entries[0])  # the Python clients would back off and retry
     results = await asyncio.gather(*(client.get(store.key()) for _ in range(40)), return_exceptions=True)
     assert {result and result.code for result in results} == {None, "user_limit"}
     await store.connect().get(store.key())
@@ -236,7 +236,7 @@ async def a_restored_store_has_the_users_of_its_backup(store: Store) -> None:
             await store.connect(store.earlier.later_user, node).scan(EARLIER)
 
 
-# -- what is written down ------------------------------------------------------------------------------------
+# -- logs and files ------------------------------------------------------------------------------------------
 
 
 @promise("Audit log")
@@ -258,7 +258,7 @@ async def the_audit_log_names_the_user_and_the_key(store: Store) -> None:
 @promise("Threat model", "Audit log")
 async def no_file_of_a_node_has_a_token_or_password(store: Store) -> None:
     secrets = [
-        each.encode() for each in (store.root.token, store.admin.token, store.app.token, PASSWORD) if each
+        text.encode() for text in (store.root.token, store.admin.token, store.app.token, PASSWORD) if text
     ]
     await store.command("backup", backup := store.directory / "searched.snap")
     for path in (backup, *store.directory.glob("g?/**/*")):

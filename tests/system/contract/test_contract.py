@@ -1,6 +1,6 @@
-"""Run all promises in each configuration.
+"""Tests for the documented guarantees: run all promises in each configuration.
 
-A configuration is one test, and its promises are subtests. So it is built once, whichever worker gets it.
+Each configuration is one test with a subtest per promise, so it is deployed only once, on a single worker.
 """
 
 from __future__ import annotations
@@ -23,30 +23,30 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         return
     chosen = [*BEFORE_EACH_COMMIT, *IN_DEPTH]
     if pattern := metafunc.config.getoption("--configurations"):
-        chosen = [each for each in SUPPORTED if fnmatch(each.name, pattern)]
+        chosen = [config for config in SUPPORTED if fnmatch(config.name, pattern)]
         if not chosen:
             raise pytest.UsageError(f"no configuration matches {pattern!r}: see docs/internals/contract.md")
-    marks = {each: pytest.mark.deep for each in chosen if each not in BEFORE_EACH_COMMIT}
-    parameters = [pytest.param(each, id=each.name, marks=marks.get(each, ())) for each in chosen]
+    marks = {config: pytest.mark.deep for config in chosen if config not in BEFORE_EACH_COMMIT}
+    parameters = [pytest.param(config, id=config.name, marks=marks.get(config, ())) for config in chosen]
     metafunc.parametrize("configuration", parameters)
 
 
-# The time limit is for about fifty promises together. Each has its own limit, too.
+# This timeout covers about fifty promises. Each promise also has a separate timeout.
 @pytest.mark.timeout(10 * DEADLINE_S)
-async def test_promises(
+async def test_documented_guarantees_hold_and_no_node_logs_traceback(
     configuration: Configuration, tmp_path: Path, subtests: pytest.Subtests, pytestconfig: pytest.Config
 ) -> None:
-    part = pytestconfig.getoption("--promises")
+    name_filter = pytestconfig.getoption("--promises")
     async with deployed(configuration, tmp_path) as store:
         for promise in PROMISES:
-            if promise.applies(configuration) and part in promise.name:
+            if promise.applies(configuration) and name_filter in promise.name:
                 store.prefix = f"{TAG}/{promise.name}/"
-                is_kept = False
+                passed = False
                 with subtests.test(promise.name):
                     async with asyncio.timeout(2 * DEADLINE_S):
                         await promise.check(store)
-                    is_kept = True
-                if not is_kept or not all(node.alive for node in store.nodes):
+                    passed = True
+                if not passed or not all(node.alive for node in store.nodes):
                     await store.heal()
                 await store.close_clients()
         assert not store.tracebacks()

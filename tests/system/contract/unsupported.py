@@ -1,5 +1,6 @@
-"""The unsupported combinations of docs/reference/guarantees.md: each gives a clear error, and changes
-nothing.
+"""Contract checks for the unsupported combinations in docs/reference/guarantees.md.
+
+Each combination must fail with a clear error and change nothing.
 """
 
 from __future__ import annotations

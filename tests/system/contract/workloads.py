@@ -1,4 +1,4 @@
-"""Clients that keep working while a promise breaks something, and are checked afterwards."""
+"""Background workloads that run while a promise injects faults, and verify their results afterwards."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from tests.system.contract.deployment import Deployment, Node
 from tests.system.contract.front_ends import NOT_APPLIED, UNAVAILABLE, Entry, Failure, FrontEnd
 
 CLIENTS = 3
-CALLERS = 5  # share each Python client
-TIMEOUT_S = 1.0  # of a request: a hung node costs so much
+CALLERS = 5  # concurrent callers per Python client
+TIMEOUT_S = 1.0  # request timeout, and so the time lost to a hung node
 
 
 class Workload(ABC):
-    """``async with``: at the end of the block, all faults are healed, and the results are checked."""
+    """An async context manager that, on exit, heals all faults and verifies the results."""
 
     def __init__(self, store: Deployment, nodes: Sequence[Node] = (), timeout_s: float = TIMEOUT_S) -> None:
-        """``nodes``: those that the clients ask; each begins with another. Default: the ``entries``."""
+        """Connect to ``nodes`` (default: the ``entries``), rotating their order for each client."""
         self.store = store
         self.failures: list[Failure] = []
         self._callers = CALLERS if store.configuration.has_python_client else 1
@@ -37,16 +37,16 @@ class Workload(ABC):
 
     @abstractmethod
     async def step(self, client: FrontEnd, name: str) -> None:
-        """Send requests, and note their results. ``name`` is unique. Raises ``Failure``."""
+        """Send requests, and record their results. ``name`` is unique. Raises ``Failure``."""
 
     @abstractmethod
     async def check(self) -> None: ...
 
     async def progress(self, steps: int = 15) -> None:
-        """Return when so many more steps have succeeded."""
-        enough = self._successes + CLIENTS * self._callers + steps  # some may have been answered already
+        """Wait until ``steps`` more steps have succeeded."""
+        target = self._successes + CLIENTS * self._callers + steps  # in-flight steps don't count
         try:
-            await until(lambda: self._successes >= enough, "clients are served")
+            await until(lambda: self._successes >= target, "clients are served")
         except AssertionError as error:
             raise error from (self.failures[-1] if self.failures else None)
 
@@ -55,12 +55,12 @@ class Workload(ABC):
         callers = self._callers
 
         async def is_done() -> bool:
-            """``until`` pauses between the steps, which leaves processor time to other tests."""
+            """Run one step per caller. ``until`` sleeps between rounds, leaving CPU time to other tests."""
             nonlocal callers
             names = [f"{number}.{next(steps)}" for _ in range(callers)]
             succeeded = await asyncio.gather(*(self._try(client, name) for name in names))
-            # Each call that times out costs a new connection. On a busy machine, so many could keep a node
-            # from answering any of them in time. So after a failure of all callers, one goes ahead.
+            # Each timeout costs a new connection. On a busy machine, the reconnects could overload a node so
+            # that every call times out. So after all callers fail, only one caller continues.
             callers = self._callers if any(succeeded) else 1
             return self._is_over
 
@@ -77,10 +77,10 @@ class Workload(ABC):
 
     def _uses_sockets(self) -> bool:
         """A client's first call over a socket only shows that the socket is open."""
-        return any(each.carried_calls > 1 for each in self._clients)
+        return any(client.carried_calls > 1 for client in self._clients)
 
     async def __aenter__(self) -> Self:
-        self._tasks = [asyncio.create_task(self._work(*each)) for each in enumerate(self._clients)]
+        self._tasks = [asyncio.create_task(self._work(*pair)) for pair in enumerate(self._clients)]
         if self.store.configuration.uses_sockets:
             try:
                 await until(self._uses_sockets, "calls use WebSockets")
@@ -89,14 +89,14 @@ class Workload(ABC):
                 raise
         return self
 
-    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    async def __aexit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
         self._is_over = True
         try:
-            if kind is None:
+            if exc_type is None:
                 await self.store.heal()
                 await asyncio.gather(*self._tasks)
                 assert not [failure for failure in self.failures if failure.code not in UNAVAILABLE]
-                async with self.store.shard_at_rest():  # a list in pages doesn't survive a move
+                async with self.store.shard_at_rest():  # a paginated scan doesn't survive a move
                     await self.check()
         finally:
             for task in self._tasks:
@@ -105,7 +105,7 @@ class Workload(ABC):
 
 
 class Writers(Workload):
-    """Each key is written once. Its response must tell the truth about it."""
+    """Writes each key once, and verifies that the stored data matches the reported outcomes."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -124,9 +124,9 @@ class Writers(Workload):
 
     async def check(self) -> None:
         for node in self.store.entries:
-            found = await self.store.connect(None, node).scan(self.prefix)
-            assert {key: found[key] for key in found.keys() - self.unknown} == self.acknowledged
-            assert {entry.version for entry in found.values()} == {1}
+            stored = await self.store.connect(None, node).scan(self.prefix)
+            assert {key: stored[key] for key in stored.keys() - self.unknown} == self.acknowledged
+            assert {entry.version for entry in stored.values()} == {1}
 
 
 class Register(Workload):

@@ -1,4 +1,4 @@
-"""The job store under APScheduler's own loop, in a secured and sharded store."""
+"""Tests for the APScheduler job store, driven by APScheduler's loop in a secured, sharded store."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ DAY = timedelta(days=1)
 TAKEOVER = timedelta(seconds=30)
 
 runs: list[str] = []
-# The next run calls these, and so acts between a claim and its end.
+# Callbacks that the next run invokes while its job is claimed.
 meanwhile: list[Callable[[], object]] = []
 
 
@@ -54,7 +54,7 @@ class Clock(datetime):
 
 
 class Stepped(BaseScheduler):
-    """A scheduler whose loop the test turns."""
+    """A scheduler whose loop the test steps manually."""
 
     def wakeup(self) -> None:
         pass
@@ -97,9 +97,9 @@ def pair(client: Client, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Step
     monkeypatch.setattr(raftkv.contrib.apscheduler, "datetime", Clock)
     with ExitStack() as stack:
         schedulers = Stepped(**options(client)), Stepped(**options(client))
-        for each in schedulers:
-            each.start()
-            stack.callback(each.shutdown)
+        for scheduler in schedulers:
+            scheduler.start()
+            stack.callback(scheduler.shutdown)
         yield schedulers
 
 
@@ -111,7 +111,7 @@ def fail(*_: object, **__: object) -> None:
     raise Unreachable("no node responds")
 
 
-def test_runs_before_restore_are_skipped(
+def test_runs_due_before_restore_are_skipped_with_warning(
     pair: tuple[Stepped, Stepped],
     client: Client,
     monkeypatch: pytest.MonkeyPatch,
@@ -136,7 +136,7 @@ def test_runs_before_restore_are_skipped(
 @pytest.mark.parametrize(
     ("coalesce", "restored_at"), [(False, START + HOUR), (True, None), (True, START - HOUR)]
 )
-def test_catching_up_after_restore_warns(
+def test_catch_up_run_after_restore_warns_of_possible_duplicate(
     *,
     pair: tuple[Stepped, Stepped],
     client: Client,
@@ -154,7 +154,7 @@ def test_catching_up_after_restore_warns(
 
 
 @pytest.mark.parametrize("is_overdue", [False, True])
-def test_run_after_skipped_run_warns_only_if_overdue(
+def test_run_following_run_skipped_by_restore_warns_only_if_overdue(
     pair: tuple[Stepped, Stepped],
     client: Client,
     monkeypatch: pytest.MonkeyPatch,
@@ -170,7 +170,9 @@ def test_run_after_skipped_run_warns_only_if_overdue(
     assert ("may repeat" in caplog.text) == is_overdue
 
 
-def test_the_calls_of_users(pair: tuple[Stepped, Stepped], client: Client) -> None:
+def test_added_modified_and_removed_jobs_are_visible_to_other_scheduler(
+    pair: tuple[Stepped, Stepped], client: Client
+) -> None:
     one, other = pair
     late = datetime(2999, 1, 1, 0, 0, 0, 999_999, UTC)
     one.add_job(work, id="paused", next_run_time=None)
@@ -189,7 +191,7 @@ def test_the_calls_of_users(pair: tuple[Stepped, Stepped], client: Client) -> No
     assert not list(client.scan("apscheduler/{default}/"))
 
 
-def test_each_run_goes_to_one_scheduler(pair: tuple[Stepped, Stepped]) -> None:
+def test_each_due_job_runs_once_across_two_schedulers(pair: tuple[Stepped, Stepped]) -> None:
     one, other = pair
     names = [f"{number:02}" for number in range(45)]
     for name in names:
@@ -202,7 +204,7 @@ def test_each_run_goes_to_one_scheduler(pair: tuple[Stepped, Stepped]) -> None:
     assert not one.get_jobs()
 
 
-def test_only_one_of_two_simultaneous_claims_succeeds(
+def test_job_runs_once_when_two_schedulers_claim_concurrently(
     pair: tuple[Stepped, Stepped], client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, other = pair
@@ -218,7 +220,9 @@ def test_only_one_of_two_simultaneous_claims_succeeds(
     assert runs == ["run"]
 
 
-def test_an_abandoned_claim_is_taken_over(pair: tuple[Stepped, Stepped], client: Client) -> None:
+def test_abandoned_claim_is_taken_over_after_30_seconds(
+    pair: tuple[Stepped, Stepped], client: Client
+) -> None:
     one, _ = pair
     add_daily(one)
     Clock.time = START
@@ -230,7 +234,7 @@ def test_an_abandoned_claim_is_taken_over(pair: tuple[Stepped, Stepped], client:
     assert one.get_job("daily").next_run_time == START + DAY
 
 
-def test_a_claim_that_was_answered_late_is_not_used(
+def test_job_does_not_run_when_claim_succeeds_close_to_expiry(
     pair: tuple[Stepped, Stepped], client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, _ = pair
@@ -246,7 +250,7 @@ def test_a_claim_that_was_answered_late_is_not_used(
 
 
 @pytest.mark.parametrize("trigger", [{"run_date": START}, {"trigger": "cron", "hour": 0}])
-def test_an_outage_does_not_end_the_loop(
+def test_scheduler_survives_outage_and_repeats_unrecorded_run(
     pair: tuple[Stepped, Stepped], client: Client, trigger: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     one, _ = pair
@@ -274,7 +278,7 @@ def test_an_outage_does_not_end_the_loop(
         (lambda other: add_daily(other, name="again", replace_existing=True), [("again", START + DAY)]),
     ],
 )
-def test_a_change_during_a_claim_is_kept_and_repeats_no_run(
+def test_change_to_claimed_job_persists_without_duplicate_run(
     pair: tuple[Stepped, Stepped], change: Callable[[Stepped], object], expected: list[object]
 ) -> None:
     one, other = pair
@@ -285,7 +289,7 @@ def test_a_change_during_a_claim_is_kept_and_repeats_no_run(
     assert runs == ["run"]
 
 
-def test_a_change_does_not_bring_back_a_run_that_came_in_between(
+def test_update_from_stale_job_does_not_rewind_next_run_time(
     pair: tuple[Stepped, Stepped], client: Client
 ) -> None:
     one, other = pair
@@ -297,7 +301,7 @@ def test_a_change_does_not_bring_back_a_run_that_came_in_between(
     assert [(job.name, job.next_run_time) for job in one.get_jobs()] == [("renamed", START + DAY)]
 
 
-def test_a_process_that_starts_keeps_a_due_run(pair: tuple[Stepped, Stepped]) -> None:
+def test_re_adding_job_preserves_overdue_run(pair: tuple[Stepped, Stepped]) -> None:
     one, other = pair
     add_daily(one)
     Clock.time = START + HOUR
@@ -309,7 +313,7 @@ def test_a_process_that_starts_keeps_a_due_run(pair: tuple[Stepped, Stepped]) ->
     assert runs == ["run", "run"]
 
 
-def test_a_job_of_a_newer_release_is_left_to_others(pair: tuple[Stepped, Stepped]) -> None:
+def test_job_with_unknown_function_is_left_to_other_schedulers(pair: tuple[Stepped, Stepped]) -> None:
     old, new = pair
     add_daily(new, new_work)
     new.add_job(work, id="once", run_date=START)
@@ -321,7 +325,7 @@ def test_a_job_of_a_newer_release_is_left_to_others(pair: tuple[Stepped, Stepped
     assert runs == ["run", "new"]
 
 
-def test_the_hour_that_is_repeated_has_two_runs(pair: tuple[Stepped, Stepped]) -> None:
+def test_hourly_job_runs_twice_in_repeated_dst_hour(pair: tuple[Stepped, Stepped]) -> None:
     one, _ = pair
     first = datetime(2030, 10, 27, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"))
     one.add_job(work, "interval", id="hourly", hours=1, start_date=first, timezone=first.tzinfo)
@@ -330,7 +334,7 @@ def test_the_hour_that_is_repeated_has_two_runs(pair: tuple[Stepped, Stepped]) -
     assert runs == ["run", "run"]
 
 
-def test_a_job_from_another_process_wakes_a_scheduler(client: Client) -> None:
+def test_job_added_by_other_scheduler_wakes_background_scheduler(client: Client) -> None:
     runner = BackgroundScheduler(**options(client))
     adder = BackgroundScheduler(**options(client))
     with ExitStack() as stack:
@@ -343,7 +347,7 @@ def test_a_job_from_another_process_wakes_a_scheduler(client: Client) -> None:
             block_until(lambda count=count: len(runs) == count and not adder.get_jobs(), "the job runs")
 
 
-async def test_it_wakes_a_scheduler_on_an_event_loop(client: Client) -> None:
+async def test_job_added_by_other_scheduler_wakes_asyncio_scheduler(client: Client) -> None:
     runner = AsyncIOScheduler(**options(client))
     adder = Stepped(**options(client))
     runner.start()
@@ -357,7 +361,7 @@ async def test_it_wakes_a_scheduler_on_an_event_loop(client: Client) -> None:
 
 
 @pytest.mark.parametrize(("grace_s", "expected"), [(1, []), (60, ["run"])])
-def test_a_takeover_needs_a_grace_time(
+def test_job_late_by_takeover_delay_runs_only_within_misfire_grace_time(
     pair: tuple[Stepped, Stepped], monkeypatch: pytest.MonkeyPatch, grace_s: int, expected: list[str]
 ) -> None:
     monkeypatch.setattr("apscheduler.executors.base.datetime", Clock)
@@ -367,7 +371,7 @@ def test_a_takeover_needs_a_grace_time(
 
 
 @pytest.mark.parametrize(("start_date", "expected"), [(START, START), (None, START - HOUR + DAY)])
-def test_a_start_postpones_only_an_interval_without_a_start_date(
+def test_re_adding_interval_job_postpones_run_only_without_start_date(
     pair: tuple[Stepped, Stepped], monkeypatch: pytest.MonkeyPatch, start_date: Any, expected: datetime
 ) -> None:
     monkeypatch.setattr("apscheduler.triggers.interval.datetime", Clock)
@@ -377,14 +381,15 @@ def test_a_start_postpones_only_an_interval_without_a_start_date(
     assert pair[0].get_job("job").next_run_time == expected
 
 
-def test_a_job_can_be_sent_to_a_pool_of_processes(pair: tuple[Stepped, Stepped]) -> None:
+def test_job_loaded_from_store_can_be_pickled(pair: tuple[Stepped, Stepped]) -> None:
+    """A process pool executor pickles its jobs."""
     add_daily(pair[0])
     assert pickle.loads(pickle.dumps(pair[1].get_job("daily"))).func is work
 
 
 @pytest.mark.parametrize("trigger", [{"trigger": "cron"}, {"trigger": "interval", "days": 1}])
 @pytest.mark.parametrize("after", [timedelta(microseconds=1), HOUR])
-def test_a_process_that_starts_keeps_a_run_with_jitter(
+def test_re_adding_job_with_jitter_preserves_pending_run(
     pair: tuple[Stepped, Stepped], trigger: dict[str, Any], after: timedelta
 ) -> None:
     one, other = pair
@@ -397,7 +402,7 @@ def test_a_process_that_starts_keeps_a_run_with_jitter(
     assert runs == ["run"]
 
 
-def test_a_process_with_a_slow_clock_brings_no_run_back(pair: tuple[Stepped, Stepped]) -> None:
+def test_re_adding_job_with_lagging_clock_does_not_repeat_run(pair: tuple[Stepped, Stepped]) -> None:
     one, other = pair
     add_daily(one)
     one.step(START)
@@ -407,13 +412,13 @@ def test_a_process_with_a_slow_clock_brings_no_run_back(pair: tuple[Stepped, Ste
     assert runs == ["run"]
 
 
-def test_a_job_can_be_replaced_by_one_that_begins_later(pair: tuple[Stepped, Stepped]) -> None:
+def test_replacing_job_applies_explicit_later_next_run_time(pair: tuple[Stepped, Stepped]) -> None:
     add_daily(pair[0])
     add_daily(pair[1], replace_existing=True, next_run_time=START + DAY)
     assert pair[0].get_job("daily").next_run_time == START + DAY
 
 
-def test_a_job_that_replaces_a_claimed_one_runs(pair: tuple[Stepped, Stepped]) -> None:
+def test_replacement_of_claimed_job_also_runs(pair: tuple[Stepped, Stepped]) -> None:
     one, other = pair
     one.add_job(work, id="job", run_date=START)
     soon = START + timedelta(milliseconds=1)
@@ -423,7 +428,7 @@ def test_a_job_that_replaces_a_claimed_one_runs(pair: tuple[Stepped, Stepped]) -
     assert runs == ["run", "new"]
 
 
-def test_a_job_can_replace_one_that_ends_meanwhile(
+def test_replacement_job_runs_when_original_finishes_concurrently(
     pair: tuple[Stepped, Stepped], client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, other = pair
@@ -440,7 +445,9 @@ def test_a_job_can_replace_one_that_ends_meanwhile(
     assert runs == ["run", "new"]
 
 
-def test_pausing_a_claimed_job_from_the_loops_thread_keeps_it(pair: tuple[Stepped, Stepped]) -> None:
+def test_claimed_job_paused_from_scheduler_thread_stays_stored_and_paused(
+    pair: tuple[Stepped, Stepped],
+) -> None:
     one, _ = pair
     add_daily(one)
     meanwhile.append(lambda: one.pause_job("daily"))
@@ -448,7 +455,7 @@ def test_pausing_a_claimed_job_from_the_loops_thread_keeps_it(pair: tuple[Steppe
     assert [job.next_run_time for job in one.get_jobs()] == [None]
 
 
-def test_a_job_for_an_executor_of_a_newer_release_is_left_to_others(pair: tuple[Stepped, Stepped]) -> None:
+def test_job_with_unknown_executor_is_left_to_other_schedulers(pair: tuple[Stepped, Stepped]) -> None:
     old, new = pair
     new.add_executor(DebugExecutor(), "new")
     add_daily(new, executor="new")
@@ -457,20 +464,24 @@ def test_a_job_for_an_executor_of_a_newer_release_is_left_to_others(pair: tuple[
     assert runs == ["run"]
 
 
-def test_repairing_a_skipped_job_wakes_a_scheduler(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+def test_fixing_executor_of_skipped_job_wakes_scheduler(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
     runner = BackgroundScheduler(**options(client))
     adder = Stepped(**options(client))
     with ExitStack() as stack:
-        for each in (adder, runner):
-            each.start()
-            stack.callback(each.shutdown)
+        for scheduler in (adder, runner):
+            scheduler.start()
+            stack.callback(scheduler.shutdown)
         adder.add_job(work, id="job", executor="typo")
         block_until(lambda: "leaving it to other schedulers" in caplog.text, "the job is skipped")
         adder.modify_job("job", executor="default")
         block_until(lambda: runs == ["run"], "the job runs")
 
 
-def test_a_scheduler_can_start_again(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scheduler_runs_jobs_after_shutdown_and_restart(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("RAFTKV_ENDPOINTS", client.endpoints[0])
     monkeypatch.setenv("RAFTKV_TOKEN", ROOT_TOKEN)
     scheduler = BackgroundScheduler(**options(client) | {"jobstores": {"default": {"type": "raftkv"}}})
@@ -481,16 +492,16 @@ def test_a_scheduler_can_start_again(client: Client, monkeypatch: pytest.MonkeyP
         scheduler.shutdown()
 
 
-def test_a_scheduler_that_has_shut_down_claims_nothing(pair: tuple[Stepped, Stepped], client: Client) -> None:
+def test_job_store_returns_no_due_jobs_after_shutdown(pair: tuple[Stepped, Stepped], client: Client) -> None:
     add_daily(pair[0])
     store = RaftkvJobStore(client=client)
-    ended = Stepped(**options(client) | {"jobstores": {"default": store}})
-    ended.start()
-    ended.shutdown()
+    scheduler = Stepped(**options(client) | {"jobstores": {"default": store}})
+    scheduler.start()
+    scheduler.shutdown()
     assert store.get_due_jobs(START) == []
 
 
-# Python waits for this job before it exits. The scheduler's thread goes on, but its pool takes no more jobs.
+# Python waits for this job before exiting. The scheduler thread keeps running, but its pool rejects new jobs.
 EXITING = """
 import logging, threading, time
 from concurrent.futures import ThreadPoolExecutor
@@ -517,17 +528,17 @@ began.wait()
 """
 
 
-def test_a_process_that_is_exiting_claims_nothing(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_due_during_interpreter_exit_stays_in_store(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("RAFTKV_ENDPOINTS", client.endpoints[0])
     monkeypatch.setenv("RAFTKV_TOKEN", ROOT_TOKEN)
     subprocess.run([sys.executable, "-c", EXITING], check=True, timeout=DEADLINE_S)
     assert RaftkvJobStore(client=client).lookup_job("late") is not None
 
 
-def test_recording_a_run_needs_no_more_room_than_its_claim(
-    pair: tuple[Stepped, Stepped], client: Client
-) -> None:
-    """A full store refuses only writes that make it grow."""
+def test_recorded_run_uses_less_storage_than_claim(pair: tuple[Stepped, Stepped], client: Client) -> None:
+    """A full store rejects only writes that increase its size."""
     sizes: list[int] = []
 
     def measure() -> None:
@@ -541,7 +552,7 @@ def test_recording_a_run_needs_no_more_room_than_its_claim(
     assert recorded < claimed
 
 
-def test_a_job_that_is_too_large_to_claim_holds_up_no_others(pair: tuple[Stepped, Stepped]) -> None:
+def test_job_too_large_to_claim_does_not_block_other_jobs(pair: tuple[Stepped, Stepped]) -> None:
     one, _ = pair
     size = 0
     for bit in reversed(range(21)):

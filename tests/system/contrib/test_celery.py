@@ -1,4 +1,4 @@
-"""The beat scheduler, with a broker in memory, in a secured and sharded store."""
+"""Tests for the Celery beat scheduler, with an in-memory broker and a secured, sharded store."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.contrib.restores import fake_restore
 from tests.support.contrib.secured import client_with
 
 PREFIX = "celery-beat/{shop}/"
-# The cluster's time is far from this host's, which must not matter.
+# Cluster time is far from this host's clock, which must not matter.
 START = datetime(2020, 1, 1, tzinfo=UTC)
 SECOND = timedelta(seconds=1)
 HOUR = timedelta(hours=1)
@@ -25,7 +25,7 @@ DAY = timedelta(days=1)
 
 
 class Beats:
-    """Starts beats, sets the cluster's time, and records the ids of the tasks that they send."""
+    """Starts beat schedulers, controls cluster time, and records the IDs of the sent tasks."""
 
     def __init__(self, client: Client) -> None:
         self.client = client
@@ -71,7 +71,7 @@ def fail(*_: object, **__: object) -> None:
     raise Unreachable("no node responds")
 
 
-def test_each_run_is_sent_once_by_the_clusters_time(beats: Beats) -> None:
+def test_two_beats_send_each_run_once_when_due_in_cluster_time(beats: Beats) -> None:
     one = beats.start()
     other = beats.start()
     assert beats.tick(DAY - SECOND, one, other) == [1, 1]
@@ -81,7 +81,7 @@ def test_each_run_is_sent_once_by_the_clusters_time(beats: Beats) -> None:
     assert len(set(beats.sent)) == len(beats.sent) == 2
 
 
-def test_restarts_do_not_silence_a_daily_task(beats: Beats) -> None:
+def test_daily_task_is_sent_despite_beat_restarts_every_20_hours(beats: Beats) -> None:
     for hours in (0, 20, 40):
         beats.tick(hours * HOUR)
         beats.start()
@@ -89,7 +89,7 @@ def test_restarts_do_not_silence_a_daily_task(beats: Beats) -> None:
 
 
 @pytest.mark.parametrize("is_takeover", [False, True])
-def test_only_one_of_two_simultaneous_beats_sends(
+def test_task_is_sent_once_when_two_beats_claim_concurrently(
     beats: Beats, monkeypatch: pytest.MonkeyPatch, is_takeover: bool
 ) -> None:
     one = beats.start()
@@ -111,7 +111,7 @@ def test_only_one_of_two_simultaneous_beats_sends(
 
 @pytest.mark.parametrize("schedule", [DAY, crontab(minute=0, hour=0)])
 @pytest.mark.parametrize("has_unsent_run", [False, True])
-def test_runs_before_restore_are_skipped(
+def test_runs_due_before_restore_are_skipped_with_warning(
     beats: Beats,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -147,7 +147,7 @@ def test_run_is_sent_if_restore_time_is_earlier_or_unknown(
     assert ("may repeat" in caplog.text) == (restored_at is None or is_overdue)
 
 
-def test_a_failed_send_is_taken_over(beats: Beats) -> None:
+def test_failed_send_is_retried_once_after_takeover_delay(beats: Beats) -> None:
     one = beats.start()
     other = beats.start()
     beats.is_broker_down = True
@@ -160,7 +160,7 @@ def test_a_failed_send_is_taken_over(beats: Beats) -> None:
     assert len(beats.sent) == 1
 
 
-def test_runs_that_could_not_be_sent_become_one(beats: Beats) -> None:
+def test_runs_unsent_during_broker_outage_are_coalesced(beats: Beats) -> None:
     beat = beats.start(SECOND)
     beats.is_broker_down = True
     for seconds in range(1, 15):
@@ -172,7 +172,7 @@ def test_runs_that_could_not_be_sent_become_one(beats: Beats) -> None:
     assert len(beats.sent) == 1
 
 
-def test_an_unsent_run_does_not_delay_the_next_one(beats: Beats) -> None:
+def test_unsent_run_does_not_delay_next_run(beats: Beats) -> None:
     beat = beats.start(SECOND)
     beats.is_broker_down = True
     beats.tick(SECOND, beat)
@@ -181,7 +181,7 @@ def test_an_unsent_run_does_not_delay_the_next_one(beats: Beats) -> None:
     assert len(beats.sent) == 1
 
 
-def test_the_unsent_runs_of_an_older_release_become_one(beats: Beats) -> None:
+def test_only_latest_unsent_run_from_older_release_is_sent(beats: Beats) -> None:
     beat = beats.start()
     for count in range(1, 11):
         beats.client.put(f"{PREFIX}unsent/report/{count}", {"at": START.isoformat(), "task_id": str(count)})
@@ -189,7 +189,7 @@ def test_the_unsent_runs_of_an_older_release_become_one(beats: Beats) -> None:
     assert beats.sent == ["10"]
 
 
-def test_a_monitor_that_wraps_celerys_scheduler_sees_each_run(
+def test_wrapper_around_celery_apply_entry_sees_sent_run_once(
     beats: Beats, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen = []
@@ -205,7 +205,7 @@ def test_a_monitor_that_wraps_celerys_scheduler_sees_each_run(
 
 
 @pytest.mark.parametrize("options", [{}, {"task_id": "mine"}])
-def test_a_repeated_run_has_the_same_id(beats: Beats, options: dict[str, str]) -> None:
+def test_resent_run_keeps_same_task_id(beats: Beats, options: dict[str, str]) -> None:
     beat = beats.start(options=options)
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(vars(beats.client), "delete", fail)
@@ -214,7 +214,7 @@ def test_a_repeated_run_has_the_same_id(beats: Beats, options: dict[str, str]) -
     assert beats.sent == 2 * [options.get("task_id", beats.sent[0])]
 
 
-def test_the_entries_of_another_release_are_left_alone(beats: Beats) -> None:
+def test_beat_ignores_unsent_run_of_entry_missing_from_its_schedule(beats: Beats) -> None:
     new = beats.start(name="report/new")
     beats.is_broker_down = True
     beats.tick(DAY, new)
@@ -226,7 +226,7 @@ def test_the_entries_of_another_release_are_left_alone(beats: Beats) -> None:
 
 
 @pytest.mark.parametrize("has_own_zone", [False, True])
-def test_a_crontab_keeps_its_time_zone_and_runs_once_after_downtime(beats: Beats, has_own_zone: bool) -> None:
+def test_crontab_honors_time_zone_and_runs_once_after_downtime(beats: Beats, has_own_zone: bool) -> None:
     if has_own_zone:
         beat = beats.start(crontab(0, 12, nowfun=lambda: datetime.now(ZoneInfo("Asia/Tokyo"))))
     else:
@@ -238,7 +238,7 @@ def test_a_crontab_keeps_its_time_zone_and_runs_once_after_downtime(beats: Beats
     assert counts == [0, 1, 1, 2]
 
 
-def test_a_crontab_needs_both_its_day_and_its_weekday(beats: Beats) -> None:
+def test_crontab_fires_only_when_day_of_month_and_weekday_both_match(beats: Beats) -> None:
     beat = beats.start(crontab(0, 0, day_of_month=13, day_of_week="fri"))
     friday_13 = datetime(2020, 3, 13, tzinfo=UTC) - START
     beats.tick(friday_13 - SECOND, beat)
@@ -247,11 +247,11 @@ def test_a_crontab_needs_both_its_day_and_its_weekday(beats: Beats) -> None:
     assert len(beats.sent) == 1
 
 
-def test_celerys_own_entry_is_kept(beats: Beats) -> None:
+def test_schedule_includes_builtin_backend_cleanup_entry(beats: Beats) -> None:
     assert set(beats.start(result_expires=DAY).schedule) == {"report", "celery.backend_cleanup"}
 
 
-def test_a_lazy_scheduler_needs_no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lazy_scheduler_creates_no_client(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.Client", fail)
     Service(Celery(set_as_current=False), scheduler_cls="raftkv").get_scheduler(lazy=True).close()
 
@@ -259,7 +259,7 @@ def test_a_lazy_scheduler_needs_no_cluster(monkeypatch: pytest.MonkeyPatch) -> N
 @pytest.mark.parametrize(
     "change", [datetime(2020, 3, 29, 1, tzinfo=UTC), datetime(2020, 10, 25, 1, tzinfo=UTC)]
 )
-def test_an_interval_is_kept_when_the_clocks_change(beats: Beats, change: datetime) -> None:
+def test_interval_schedule_keeps_period_across_dst_changes(beats: Beats, change: datetime) -> None:
     beats.now = change - HOUR
     beat = beats.start(HOUR / 2, timezone="Europe/Berlin")
     counts = []
@@ -269,7 +269,7 @@ def test_an_interval_is_kept_when_the_clocks_change(beats: Beats, change: dateti
     assert counts == [step // 2 for step in range(1, 13)]
 
 
-def test_a_crontab_does_not_flood_the_hour_that_is_repeated(beats: Beats) -> None:
+def test_half_hourly_crontab_fires_at_most_twice_in_repeated_dst_hour(beats: Beats) -> None:
     beats.now = repeated = datetime(2020, 10, 25, 1, tzinfo=UTC)
     beat = beats.start(crontab("*/30"), timezone="Europe/Berlin")
     for step in range(1, 13):
@@ -277,17 +277,17 @@ def test_a_crontab_does_not_flood_the_hour_that_is_repeated(beats: Beats) -> Non
     assert 1 <= len(beats.sent) <= 2
 
 
-def test_a_name_may_be_longer_than_a_key(beats: Beats) -> None:
+def test_entries_with_names_over_key_size_limit_are_sent_separately(beats: Beats) -> None:
     both = [beats.start(name="report" * 1000 + end) for end in "ab"]
     beats.tick(DAY, *both)
     assert len(beats.sent) == 2
 
 
-def test_an_entry_that_is_never_due_does_not_stop_the_others(
+def test_impossible_crontab_is_logged_and_does_not_block_other_entries(
     beats: Beats, caplog: pytest.LogCaptureFixture
 ) -> None:
     schedules = {"typo": crontab(0, 0, day_of_month=31, month_of_year=4), "report": DAY}
-    entries = {name: {"task": name, "schedule": each} for name, each in schedules.items()}
+    entries = {name: {"task": name, "schedule": schedule} for name, schedule in schedules.items()}
     beats.tick(DAY, beats.start(beat_schedule=entries))
     assert len(beats.sent) == 1
     assert "next run of typo" in caplog.text

@@ -1,4 +1,4 @@
-"""The parts of the plug-in for Django that also work with Django 5.2."""
+"""Tests for the Django plugin's client, rate limits, checks and scheduler, which also support Django 5.2."""
 
 from __future__ import annotations
 
@@ -75,17 +75,18 @@ def visit(view: Callable[..., Any], address: str = "10.0.0.1", **attributes: obj
 
 def problems(*, deploy: bool = False) -> dict[str, str]:
     return {
-        each.id: each.msg for each in checks.run_checks(tags=["raftkv"], include_deployment_checks=deploy)
+        problem.id: problem.msg
+        for problem in checks.run_checks(tags=["raftkv"], include_deployment_checks=deploy)
     }
 
 
-def test_threads_share_the_client_of_the_settings(raftkv_endpoints: str) -> None:
+def test_client_is_configured_from_settings_and_shared_between_threads(raftkv_endpoints: str) -> None:
     assert (client.endpoints, client.timeout_s) == ((raftkv_endpoints,), DEADLINE_S)
     with ThreadPoolExecutor(1) as threads:
         assert threads.submit(current_client).result() is current_client()
 
 
-def test_a_forked_process_uses_the_client(raftkv_endpoints: str) -> None:
+def test_client_is_usable_in_parent_and_child_after_fork(raftkv_endpoints: str) -> None:
     program = f"""
 import os
 from raftkv.contrib.django import client
@@ -102,7 +103,7 @@ if child:
     assert client.get("n").text == "41"
 
 
-def test_the_fixtures_redirect_a_client_that_was_in_use(raftkv_endpoints: str, tmp_path: Path) -> None:
+def test_isolate_clients_temporarily_redirects_existing_client(raftkv_endpoints: str, tmp_path: Path) -> None:
     (tmp_path / "token").write_text("for production")
     production = nowhere()
     with override_settings(RAFTKV=PATIENT | {"ENDPOINTS": production, "TOKEN": tmp_path / "token"}):
@@ -115,7 +116,7 @@ def test_the_fixtures_redirect_a_client_that_was_in_use(raftkv_endpoints: str, t
         assert client.endpoints == (production,)
 
 
-def test_each_visitor_has_a_limit() -> None:
+def test_rate_limit_counts_per_user_or_else_per_ip_address() -> None:
     view = rate_limit(2, "1h")(page)
     assert [visit(view).status_code for _ in range(3)] == [200, 200, 429]
     assert 3000 < int(visit(view)["Retry-After"]) <= 3600
@@ -125,15 +126,15 @@ def test_each_visitor_has_a_limit() -> None:
     assert [visit(view, f"10.0.1.{n}", user=user).status_code for n in range(3)] == [200, 200, 429]
 
 
-def test_names_and_keys_may_have_any_characters() -> None:
+def test_rate_limit_keeps_names_and_keys_with_special_characters_distinct() -> None:
     texts = ["{a}", "%7Ba%7D", "a/../b", "\0", "\udc80", "ü ?#"]
-    views = [rate_limit(1, "1h", name=each)(page) for each in texts]
-    views += [rate_limit(1, "1h", key=lambda _, key=each: key)(page) for each in [*texts, "", "x" * 10_000]]
-    assert {visit(each).status_code for each in views} == {200}
-    assert {visit(each).status_code for each in views} == {429}
+    views = [rate_limit(1, "1h", name=text)(page) for text in texts]
+    views += [rate_limit(1, "1h", key=lambda _, key=text: key)(page) for text in [*texts, "", "x" * 10_000]]
+    assert {visit(view).status_code for view in views} == {200}
+    assert {visit(view).status_code for view in views} == {429}
 
 
-def test_class_based_views_have_limits_of_their_own() -> None:
+def test_class_based_views_have_separate_rate_limits() -> None:
     class First(View):
         def get(self, request: HttpRequest) -> HttpResponse:
             return HttpResponse()
@@ -146,14 +147,14 @@ def test_class_based_views_have_limits_of_their_own() -> None:
         def get(self, request: HttpRequest) -> HttpResponse:
             return HttpResponse()
 
-    views = [*(rate_limit(1, "1h")(each.as_view()) for each in (First, Second)), Third.as_view()]
-    assert [visit(each).status_code for each in views * 2] == [200] * 3 + [429] * 3
+    views = [*(rate_limit(1, "1h")(cls.as_view()) for cls in (First, Second)), Third.as_view()]
+    assert [visit(view).status_code for view in views * 2] == [200] * 3 + [429] * 3
 
 
-def test_classes_that_decorate_an_inherited_method_have_limits_of_their_own() -> None:
+def test_classes_decorating_inherited_dispatch_have_separate_rate_limits() -> None:
     limited = method_decorator(rate_limit(1, "1h"), name="dispatch")
     views = [limited(type(name, (View,), {"get": staticmethod(page)})).as_view() for name in ("A", "B")]
-    assert [visit(each).status_code for each in views * 2] == [200, 200, 429, 429]
+    assert [visit(view).status_code for view in views * 2] == [200, 200, 429, 429]
 
 
 class TitledPage(View):
@@ -205,28 +206,30 @@ VIEW_FACTORIES: dict[str, Callable[[str], Any]] = {
 
 
 @pytest.mark.parametrize("kind", VIEW_FACTORIES)
-def test_rate_limit_scope_is_one_view(kind: str) -> None:
+def test_wrapped_or_generated_views_have_separate_stable_rate_limits(kind: str) -> None:
     # The second round has new view objects, as another process would, and other URL arguments.
     for number, expected in enumerate((200, 429)):
         patterns = [path(f"{name}/<int:pk>", VIEW_FACTORIES[kind](name)) for name in "ab"]
         assert [status_at(f"/{name}/{number}", patterns) for name in "ab"] == [expected] * 2
 
 
-def test_rate_limit_scope_spans_urls_of_one_view() -> None:
+def test_rate_limit_is_shared_across_urls_of_same_view() -> None:
     for view in (HOURLY(page), decorated_class_view("Search", HOURLY, never_cache)):
         patterns = [path("a", view), path("b", view)]
         assert [status_at(url, patterns) for url in ("/a", "/b")] == [200, 429]
 
 
 @pytest.mark.parametrize("url_name", [None, "login"])
-def test_rate_limit_scope_spans_languages(url_name: str | None) -> None:
+def test_rate_limit_is_shared_across_language_prefixes(url_name: str | None) -> None:
     patterns = i18n_patterns(path("login", HOURLY(TitledPage.as_view(title="Login")), name=url_name))
     for language, expected in (("de", 200), ("fr", 429)):
         with translation.override(language):
             assert status_at(f"/{language}/login", patterns) == expected
 
 
-def test_scheduled_function_does_not_inherit_context(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scheduled_function_does_not_inherit_language_of_previous_run(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     languages = []
 
     def switch_language() -> None:
@@ -241,7 +244,7 @@ def test_scheduled_function_does_not_inherit_context(monkeypatch: pytest.MonkeyP
     assert languages == ["en-us", "en-us"]
 
 
-def test_an_async_view_is_limited_beside_its_event_loop() -> None:
+def test_async_view_is_rate_limited_outside_event_loop_thread() -> None:
     threads = []
 
     @rate_limit(1, "1h", key=lambda _: threads.append(threading.current_thread()))
@@ -255,14 +258,14 @@ def test_an_async_view_is_limited_beside_its_event_loop() -> None:
     assert threading.current_thread() not in threads
 
 
-def test_in_an_outage_requests_pass_and_few_of_them_wait(
+def test_rate_limit_fails_open_during_outage_and_warns_every_5_seconds(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     clock = SimpleNamespace(monotonic=lambda: 0.0)
     monkeypatch.setattr(limits, "time", clock)
     view = rate_limit(1, "1h")(page)
 
-    # With the client's timeout, the test would hang.
+    # If the rate limiter used the client's timeout, the test would hang.
     with override_settings(RAFTKV={"ENDPOINTS": nowhere(), "TIMEOUT": "1h"}), current_client():
         for now_s, calls in ((0.0, 1), (4.9, 1), (5.1, 2)):
             clock.monotonic = lambda now_s=now_s: now_s
@@ -274,7 +277,7 @@ def test_in_an_outage_requests_pass_and_few_of_them_wait(
     ("given", "text"),
     [({"ENDPOINT": "x"}, "unknown option 'ENDPOINT'. Use ENDPOINTS"), ({"TIMEOUT": "soon"}, "soon")],
 )
-def test_the_check_finds_invalid_options(given: dict[str, str], text: str) -> None:
+def test_system_check_reports_invalid_client_options(given: dict[str, str], text: str) -> None:
     with override_settings(RAFTKV=given):
         assert text in problems(deploy=True)["raftkv.E001"]
 
@@ -295,12 +298,12 @@ def test_the_check_finds_invalid_options(given: dict[str, str], text: str) -> No
         (COUNT, "must be a dict"),
     ],
 )
-def test_the_check_finds_invalid_schedules(entry: object, text: str) -> None:
+def test_system_check_reports_invalid_schedules(entry: object, text: str) -> None:
     with override_settings(RAFTKV_SCHEDULES={"nightly": entry}):
         assert text in problems()["raftkv.E002"]
 
 
-def test_only_the_check_for_deployments_asks_the_cluster() -> None:
+def test_only_deploy_check_reports_unreachable_cluster() -> None:
     assert list(problems(deploy=True)) == ["raftkv.W001"]
     with override_settings(RAFTKV={"ENDPOINTS": nowhere(), "TIMEOUT": 0.1}), current_client():
         assert problems() == {}
@@ -308,7 +311,7 @@ def test_only_the_check_for_deployments_asks_the_cluster() -> None:
 
 
 @pytest.mark.skipif(django.VERSION >= (6,), reason="Not applicable: Django 6 has tasks")
-def test_tasks_say_that_they_need_django_6() -> None:
+def test_task_backend_on_older_django_reports_that_django_6_is_required() -> None:
     with override_settings(TASKS={"default": {"BACKEND": BACKEND}}):
         assert "need Django 6" in problems()["raftkv.E003"]
     with pytest.raises(CommandError, match="need Django 6"):
@@ -317,28 +320,33 @@ def test_tasks_say_that_they_need_django_6() -> None:
         import_string(BACKEND)("default", {})
 
 
-def test_tools_that_search_the_installed_apps_can_import_every_module() -> None:
+def test_every_app_module_is_importable() -> None:
+    """Autodiscovery tools import all modules of the installed apps."""
     app = apps.get_app_config("raftkv")
-    names = [each.name for each in pkgutil.walk_packages([app.path], f"{app.name}.")]
+    names = [module.name for module in pkgutil.walk_packages([app.path], f"{app.name}.")]
     assert f"{app.name}.tasks" in names
     for name in names:
         import_module(name)
 
 
-def test_sigterm_ends_the_children_of_a_scheduled_function(tmp_path: Path, raftkv_endpoints: str) -> None:
+def test_sigterm_terminates_child_processes_of_scheduled_function(
+    tmp_path: Path, raftkv_endpoints: str
+) -> None:
     schedules = {"fork": {"CALL": COUNT.replace("count", "end_children"), "CRON": "* * * * * *", "TTL": "1h"}}
-    more = {"RAFTKV": PATIENT | {"ENDPOINTS": raftkv_endpoints}, "RAFTKV_SCHEDULES": schedules}
-    with managing(tmp_path, "raftkv_scheduler", **more) as (scheduler,):
+    overrides = {"RAFTKV": PATIENT | {"ENDPOINTS": raftkv_endpoints}, "RAFTKV_SCHEDULES": schedules}
+    with managing(tmp_path, "raftkv_scheduler", **overrides) as (scheduler,):
         block_until(lambda: client.get("exit codes"), "the end of the children")
         asyncio.run(scheduler.stop())
     assert set(client.get("exit codes").json()) == {-signal.SIGTERM}
 
 
-def test_a_scheduler_calls_a_function_until_sigterm(tmp_path: Path, raftkv_endpoints: str) -> None:
+def test_scheduler_calls_function_once_per_run_in_project_time_zone(
+    tmp_path: Path, raftkv_endpoints: str
+) -> None:
     schedules = {"count": {"CALL": COUNT, "CRON": "* * * * * *", "TTL": "1h"}}
-    given = PATIENT | {"ENDPOINTS": raftkv_endpoints, "NAMESPACE": "shop"}
-    more = {"RAFTKV": given, "RAFTKV_SCHEDULES": schedules, "TIME_ZONE": "Asia/Tokyo"}
-    with managing(tmp_path, "raftkv_scheduler", **more) as (scheduler,):
+    options = PATIENT | {"ENDPOINTS": raftkv_endpoints, "NAMESPACE": "shop"}
+    overrides = {"RAFTKV": options, "RAFTKV_SCHEDULES": schedules, "TIME_ZONE": "Asia/Tokyo"}
+    with managing(tmp_path, "raftkv_scheduler", **overrides) as (scheduler,):
         block_until(lambda: client.get("calls"), "a run")
         asyncio.run(scheduler.stop())
     runs = client.schedule_runs("shop.count")
@@ -346,10 +354,10 @@ def test_a_scheduler_calls_a_function_until_sigterm(tmp_path: Path, raftkv_endpo
     assert runs[0].due.isoformat().endswith("+09:00")
 
 
-def test_an_invalid_schedule_ends_the_scheduler(tmp_path: Path, raftkv_endpoints: str) -> None:
+def test_scheduler_exits_with_error_on_invalid_schedule(tmp_path: Path, raftkv_endpoints: str) -> None:
     good = {"CALL": COUNT, "CRON": "0 3 * * *"}
     schedules = {"good": good, "bad": good | {"TTL": "1ms"}}
-    more = {"RAFTKV": PATIENT | {"ENDPOINTS": raftkv_endpoints}, "RAFTKV_SCHEDULES": schedules}
-    with managing(tmp_path, "raftkv_scheduler", **more) as (scheduler,):
+    overrides = {"RAFTKV": PATIENT | {"ENDPOINTS": raftkv_endpoints}, "RAFTKV_SCHEDULES": schedules}
+    with managing(tmp_path, "raftkv_scheduler", **overrides) as (scheduler,):
         assert scheduler.process.wait(DEADLINE_S) == 1
         assert "The schedule 'bad' can't run" in scheduler.log

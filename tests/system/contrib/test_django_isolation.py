@@ -1,4 +1,4 @@
-"""A Django project's tests never reach its real cluster, and its other processes always do."""
+"""Tests that a Django project's tests are isolated from its real cluster, and other processes aren't."""
 
 from __future__ import annotations
 
@@ -163,14 +163,14 @@ def project(tmp_path: Path, raftkv_client: raftkv.Client) -> Project:
     return Project(tmp_path, raftkv_client)
 
 
-def test_each_run_starts_with_empty_store(project: Project) -> None:
+def test_django_test_runner_starts_each_run_with_empty_store(project: Project) -> None:
     project.write(TESTS, TEST_RUNNER=RUNNER)
     for _ in range(2):
         assert "Ran 2 tests" in project.run_isolated("manage.py", "test")
 
 
 @pytest.mark.deep
-def test_killed_runner_leaves_no_node_or_data(project: Project) -> None:
+def test_killed_test_runner_leaves_no_node_process_or_data_directory(project: Project) -> None:
     project.write(KILLED_TESTS, TEST_RUNNER=RUNNER)
     project.run_isolated("manage.py", "test", status=-signal.SIGKILL, TMPDIR=str(project.directory))
     port = int((project.directory / "port").read_text())
@@ -180,13 +180,13 @@ def test_killed_runner_leaves_no_node_or_data(project: Project) -> None:
 
 @pytest.mark.deep
 @pytest.mark.parametrize("method", ["fork", "forkserver" if find_spec("django.tasks") else "spawn"])
-def test_parallel_processes_have_separate_namespaces(project: Project, method: str) -> None:
+def test_parallel_test_processes_have_separate_namespaces(project: Project, method: str) -> None:
     project.write(PARALLEL_TESTS, TEST_RUNNER=RUNNER)
     assert "Ran 2 tests" in project.run_isolated("manage.py", "test", "--parallel=2", START_METHOD=method)
 
 
 @pytest.mark.deep
-def test_view_created_during_app_loading_cannot_reach_real_cluster(project: Project) -> None:
+def test_key_view_created_during_app_loading_cannot_reach_real_cluster(project: Project) -> None:
     project.write(EARLY_VIEW_TESTS, TEST_RUNNER=RUNNER, INSTALLED_APPS=["early"])
     (project.directory / "early.py").write_text(EARLY_VIEWS)
     assert "Ran 1 test" in project.run_isolated("manage.py", "test")
@@ -200,13 +200,13 @@ def test_default_runner_fails_only_tests_that_use_raftkv(project: Project) -> No
     assert "errors=1" in output
 
 
-def test_allow_in_tests_uses_configured_cluster(project: Project) -> None:
+def test_allow_in_tests_option_lets_tests_write_to_configured_cluster(project: Project) -> None:
     project.write(TESTS, allow_in_tests=True)
     project.python("manage.py", "test")
     assert project.real.queue("django.default").stats().waiting == 1
 
 
-def test_production_is_not_mistaken_for_test(project: Project) -> None:
+def test_production_process_importing_test_utilities_uses_real_cluster(project: Project) -> None:
     project.write(TESTS, TEST_RUNNER=RUNNER)
     code = """
 import app, django, pytest, raftkv.contrib.django.testing
@@ -225,7 +225,7 @@ with override_settings(ALLOWED_HOSTS=["testserver"]):
 # Only ``scripts/e2e versions django`` installs pytest-django, and the other runs allow no skips.
 if find_spec("pytest_django"):
 
-    def test_pytest_django_is_isolated_or_fails(project: Project) -> None:
+    def test_raftkv_use_under_pytest_django_fails_unless_isolation_is_enabled(project: Project) -> None:
         project.write(TESTS, TEST_RUNNER=RUNNER)
         output = project.run_isolated("-m", "pytest", status=1)
         assert "raftkv_isolation = session" in output

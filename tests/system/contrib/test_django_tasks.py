@@ -1,4 +1,4 @@
-"""The backend for ``django.tasks``. These tests need Django 6: ``./scripts/e2e versions`` runs them."""
+"""Tests for the ``django.tasks`` backend. They need Django 6: ``./scripts/e2e versions`` runs them."""
 
 from __future__ import annotations
 
@@ -87,13 +87,13 @@ def counts(prefix: str) -> list[str]:
 
 
 def expire_claim(result: Any) -> None:
-    """End the lease of the task's worker, as its TTL would."""
+    """Simulate TTL expiry by revoking the lease of the task's worker."""
     job_id = result.id.rpartition(".")[2]
-    (lease,) = {each.lease for each in client.scan("queues/") if job_id in each.key and each.lease}
+    (lease,) = {item.lease for item in client.scan("queues/") if job_id in item.key and item.lease}
     client.revoke(lease)
 
 
-def test_a_task_goes_from_ready_to_its_result() -> None:
+def test_task_stays_ready_until_worker_for_its_queue_stores_result() -> None:
     result = tasks.echo.using(queue_name="{mail} ü", priority=7).enqueue((1, 2), names={3: "c"})
     assert (result.args, result.kwargs) == ([[1, 2]], {"names": {"3": "c"}})
     assert tasks.echo.get_result(result.id) == result
@@ -106,24 +106,24 @@ def test_a_task_goes_from_ready_to_its_result() -> None:
     assert run(tasks.look_at_itself).return_value == [1, "RUNNING"]
 
 
-def test_tasks_and_their_callers_may_be_async() -> None:
+def test_async_task_returns_result_through_async_api() -> None:
     result = asyncio.run(tasks.double.aenqueue(21))
     work()
     assert asyncio.run(tasks.double.aget_result(result.id)).return_value == 42
 
 
-def test_priorities_order_the_tasks_that_are_due() -> None:
+def test_due_tasks_run_in_priority_order_and_deferred_task_waits() -> None:
     now = datetime.now(UTC)
     later = tasks.count.using(priority=100, run_after=now + timedelta(hours=1)).enqueue()
-    due = [tasks.count.using(priority=each).enqueue() for each in (-100, 0, 5.0)]
+    due = [tasks.count.using(priority=priority).enqueue() for priority in (-100, 0, 5.0)]
     due.append(tasks.count.using(priority=9, run_after=now - timedelta(hours=1)).enqueue())
     work()
-    assert [refreshed(each).return_value for each in due] == [4, 3, 2, 1]
+    assert [refreshed(result).return_value for result in due] == [4, 3, 2, 1]
     assert refreshed(later).status == "READY"
     assert later.task.run_after == now + timedelta(hours=1)
 
 
-def test_times_are_local_without_use_tz() -> None:
+def test_task_times_are_naive_local_datetimes_without_use_tz() -> None:
     with override_settings(USE_TZ=False, TIME_ZONE="Asia/Tokyo"):
         due = datetime.now() + timedelta(hours=1)
         result = run(tasks.echo.using(run_after=due))
@@ -134,18 +134,18 @@ def test_times_are_local_without_use_tz() -> None:
     ("how", "error"),
     [("raise", KeyError), ("exit", SystemExit), ("no JSON", TypeError)],
 )
-def test_a_task_that_fails_runs_once_and_django_logs_why(
+def test_failing_task_is_logged_and_dead_lettered_without_retry(
     how: str, error: type[BaseException], caplog: pytest.LogCaptureFixture
 ) -> None:
     result = run(tasks.misbehave, how)
-    assert (result.status, [each.exception_class for each in result.errors]) == ("FAILED", [error])
+    assert (result.status, [entry.exception_class for entry in result.errors]) == ("FAILED", [error])
     assert error.__name__ in result.errors[0].traceback
     assert client.queue(QUEUE).stats().dead == 1
     assert counts("runs") == ["1"]
-    assert [each.exc_info[0] for each in caplog.records if each.name == "django.tasks"] == [error]
+    assert [record.exc_info[0] for record in caplog.records if record.name == "django.tasks"] == [error]
 
 
-def test_with_retry_a_task_finishes_with_its_last_attempt(caplog: pytest.LogCaptureFixture) -> None:
+def test_retried_task_is_marked_failed_only_after_last_attempt(caplog: pytest.LogCaptureFixture) -> None:
     with override_settings(TASKS=tasks_with(RETRY=True, MAX_ATTEMPTS=2)):
         result = tasks.misbehave.enqueue("raise")
         for status in ("READY", "FAILED"):
@@ -153,19 +153,21 @@ def test_with_retry_a_task_finishes_with_its_last_attempt(caplog: pytest.LogCapt
             assert (refreshed(result).status, result.errors[0].exception_class) == (status, KeyError)
             assert "in misbehave" in result.errors[0].traceback
     assert result.worker_ids == ["", get_worker_name()]
-    assert [each.name for each in caplog.records if each.exc_info] == [
+    assert [record.name for record in caplog.records if record.exc_info] == [
         "raftkv.contrib.django",
         "django.tasks",
     ]
 
 
-def test_with_retry_a_task_that_returns_no_json_runs_once() -> None:
+def test_task_with_non_json_result_fails_without_retry() -> None:
     with override_settings(TASKS=tasks_with(RETRY=True)):
         assert (run(tasks.misbehave, "no JSON").status, counts("runs")) == ("FAILED", ["1"])
 
 
 @pytest.mark.parametrize("how", ["large", "huge"])
-def test_a_task_whose_result_is_too_large_runs_once(how: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_oversized_result_is_dropped_without_rerunning_task(
+    how: str, caplog: pytest.LogCaptureFixture
+) -> None:
     with override_settings(TASKS=tasks_with(RETRY=True)):
         tasks.misbehave.enqueue(how)
         work()
@@ -173,7 +175,7 @@ def test_a_task_whose_result_is_too_large_runs_once(how: str, caplog: pytest.Log
     assert "The status SUCCESSFUL of <job" in caplog.text
 
 
-def test_a_time_limit_cancels_an_async_task() -> None:
+def test_time_limit_cancels_and_requeues_async_task() -> None:
     with override_settings(TASKS=tasks_with(RETRY=True, TIME_LIMIT=1)):
         result = tasks.sleep_at_first.enqueue()
         work("--max-tasks", "1")
@@ -182,7 +184,7 @@ def test_a_time_limit_cancels_an_async_task() -> None:
     assert "in sleep_at_first" in result.errors[0].traceback
 
 
-def test_an_async_task_is_cancelled_with_its_lease() -> None:
+def test_async_task_is_cancelled_and_rerun_when_lease_is_lost() -> None:
     with override_settings(TASKS=tasks_with(TTL=3)), ThreadPoolExecutor(1) as threads:
         result = tasks.sleep_at_first.enqueue()
         worker = threads.submit(work)
@@ -192,26 +194,26 @@ def test_an_async_task_is_cancelled_with_its_lease() -> None:
     assert refreshed(result).return_value == 2
 
 
-def test_a_worker_exits_when_all_its_threads_hang(tmp_path: Path, raftkv_endpoints: str) -> None:
-    more = {
+def test_worker_exits_with_error_when_all_threads_hang(tmp_path: Path, raftkv_endpoints: str) -> None:
+    overrides = {
         "RAFTKV": PATIENT | {"ENDPOINTS": raftkv_endpoints},
         "TASKS": tasks_with(TIME_LIMIT=1, RETRY=True),
     }
 
-    # The package of the tasks is imported at the start, because that may take longer than the limit.
+    # Import the tasks' package at startup, because the import may exceed the time limit.
     apps = ["raftkv.contrib.django", "tests.support.django_site"]
-    with managing(tmp_path, "raftkv_worker --concurrency 2", INSTALLED_APPS=apps, **more) as (worker,):
+    with managing(tmp_path, "raftkv_worker --concurrency 2", INSTALLED_APPS=apps, **overrides) as (worker,):
         result = tasks.hang_at_first.enqueue()
         block_until(lambda: refreshed(result).status == "FAILED")
         assert re.search(r"(?s)in hang_at_first.*may still run", result.errors[0].traceback)
         tasks.hang_at_first.enqueue()
         assert worker.process.wait(DEADLINE_S) == 1
         assert "supervisor" in worker.log
-    assert [each.attempts for each in client.queue(QUEUE).dead_letters()] == [1, 1]
+    assert [letter.attempts for letter in client.queue(QUEUE).dead_letters()] == [1, 1]
 
 
 @pytest.mark.parametrize("task", [tasks.hang_at_first, tasks.sleep_at_first])
-def test_after_the_grace_a_worker_gives_its_task_back(
+def test_terminated_worker_requeues_running_task_after_grace_period(
     task: Any, tmp_path: Path, raftkv_endpoints: str
 ) -> None:
     result = task.enqueue()
@@ -224,8 +226,8 @@ def test_after_the_grace_a_worker_gives_its_task_back(
 
 
 def logging_with(logger: str, *classes: str) -> dict[str, object]:
-    """Returns settings in which ``logger`` has a level, and handlers of these classes."""
-    handlers = {each: {"class": each} for each in classes}
+    """Return settings that give ``logger`` a level, and handlers of these classes."""
+    handlers = {cls: {"class": cls} for cls in classes}
     loggers = {logger: {"level": "INFO", "handlers": classes}}
     return {"LOGGING": {"version": 1, "handlers": handlers, "loggers": loggers}}
 
@@ -241,20 +243,20 @@ def logging_with(logger: str, *classes: str) -> dict[str, object]:
         (logging_with("django", "logging.NullHandler"), 0),
     ],
 )
-def test_a_failure_is_printed_unless_the_project_decides(
+def test_task_traceback_is_printed_once_unless_null_handler_is_configured(
     more: dict[str, object], times: int, tmp_path: Path, raftkv_endpoints: str
 ) -> None:
     tasks.misbehave.enqueue("raise")
-    usual = {
+    common = {
         "RAFTKV": PATIENT | {"ENDPOINTS": raftkv_endpoints},
         "LOGGING_CONFIG": "logging.config.dictConfig",
     }
-    with managing(tmp_path, "raftkv_worker --until-empty", SECRET_KEY="test", **usual, **more) as (worker,):
+    with managing(tmp_path, "raftkv_worker --until-empty", SECRET_KEY="test", **common, **more) as (worker,):
         assert worker.process.wait(DEADLINE_S) == 0
         assert worker.log.count("in misbehave") == times
 
 
-def test_signals_come_from_the_class_and_a_receiver_changes_no_result() -> None:
+def test_signals_are_sent_by_backend_class_and_receiver_error_does_not_fail_task() -> None:
     seen = []
 
     def receiver(sender: type, task_result: Any, **_: object) -> None:
@@ -272,7 +274,7 @@ def test_signals_come_from_the_class_and_a_receiver_changes_no_result() -> None:
     assert seen == [(TaskBackend, status) for status in ("READY", "RUNNING", "SUCCESSFUL")]
 
 
-def test_a_dead_letter_has_failed_until_it_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dead_lettered_task_has_failed_status_until_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     def die(*_: object) -> None:
         expire_claim(result)
 
@@ -291,7 +293,7 @@ def test_a_dead_letter_has_failed_until_it_is_retried(monkeypatch: pytest.Monkey
     assert (refreshed(result).status, result.attempts) == ("SUCCESSFUL", 1)
 
 
-def test_ctrl_c_gives_a_task_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keyboard_interrupt_requeues_running_task(monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
@@ -302,7 +304,7 @@ def test_ctrl_c_gives_a_task_back(monkeypatch: pytest.MonkeyPatch) -> None:
     assert refreshed(result).status == "READY"
 
 
-def test_a_task_of_a_newer_release_is_delivered_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_unknown_to_worker_is_redelivered(monkeypatch: pytest.MonkeyPatch) -> None:
     result = tasks.double.enqueue(2)
     with monkeypatch.context() as old_release:
         old_release.delattr(tasks, "double")
@@ -312,7 +314,7 @@ def test_a_task_of_a_newer_release_is_delivered_again(monkeypatch: pytest.Monkey
     assert refreshed(result).return_value == 4
 
 
-def test_a_worker_calls_nothing_but_tasks() -> None:
+def test_worker_dead_letters_non_task_function_without_calling_it() -> None:
     tasks.count.enqueue()
     queue = client.queue(QUEUE)
     (job,) = queue.jobs()
@@ -323,27 +325,27 @@ def test_a_worker_calls_nothing_but_tasks() -> None:
     assert counts("calls") == []
 
 
-def test_unknown_and_cancelled_tasks_have_no_result() -> None:
+def test_get_result_raises_for_unknown_and_cancelled_tasks() -> None:
     cleared = tasks.echo.enqueue()
     client.queue(QUEUE).clear()
     cancelled = tasks.cancel_itself.enqueue()
     work()
-    for each in (cleared.id, cancelled.id, "", "default.{", f"other.{'0' * 24}"):
+    for result_id in (cleared.id, cancelled.id, "", "default.{", f"other.{'0' * 24}"):
         with pytest.raises(TaskResultDoesNotExist):
-            task_backends["default"].get_result(each)
+            task_backends["default"].get_result(result_id)
     assert all(item.lease for item in client.scan("django-tasks/"))
 
 
-def test_results_share_a_lease_for_each_period(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_results_stored_within_same_hour_share_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     def lifetimes_s() -> list[float]:
-        return [client.lease(each).ttl_s for each in {item.lease for item in client.scan("django-tasks/")}]
+        return [client.lease(lease).ttl_s for lease in {item.lease for item in client.scan("django-tasks/")}]
 
     for _ in range(5):
         tasks.echo.enqueue()
     work()
     assert lifetimes_s() == [25 * 3600]
 
-    # Now each task ends an hour after the one before it.
+    # Now the tasks finish an hour apart.
     client.delete_prefix("", all_keys=True)
     for _ in range(3):
         tasks.count.enqueue()
@@ -353,7 +355,7 @@ def test_results_share_a_lease_for_each_period(monkeypatch: pytest.MonkeyPatch) 
     assert lifetimes_s() == [25 * 3600] * 3
 
 
-def test_a_result_expires() -> None:
+def test_result_is_deleted_after_result_ttl() -> None:
     with override_settings(TASKS=tasks_with(RESULT_TTL=timedelta(seconds=1))):
         result = tasks.count.enqueue()
         work()
@@ -363,14 +365,14 @@ def test_a_result_expires() -> None:
         result.refresh()
 
 
-def test_a_revoked_lease_of_results_repeats_no_task() -> None:
+def test_revoking_result_lease_does_not_rerun_task() -> None:
     tasks.echo.enqueue()
     result = run(tasks.revoke_leases)
     assert (result.status, result.attempts) == ("SUCCESSFUL", 1)
 
 
 @pytest.mark.parametrize("has_results", [True, False])
-def test_an_occasion_has_one_run(has_results: bool) -> None:
+def test_enqueue_once_runs_task_once_per_due_time(has_results: bool) -> None:
     with override_settings(TASKS=tasks_with(RESULTS=has_results)):
         for day in (1, 1, 2, 2):
             task_backends["default"].enqueue_once(tasks.count, "daily", datetime(2030, 1, day, tzinfo=UTC))
@@ -378,7 +380,7 @@ def test_an_occasion_has_one_run(has_results: bool) -> None:
     assert counts("ticks/") == ["1", "1"]
 
 
-def test_a_run_before_the_last_one_fails_and_names_the_remedy() -> None:
+def test_enqueue_once_rejects_earlier_due_time_and_names_key_to_delete() -> None:
     def enqueue(day: int) -> None:
         task_backends["default"].enqueue_once(tasks.count, "daily", datetime(2030, 1, day, tzinfo=UTC))
 
@@ -393,7 +395,7 @@ def test_a_run_before_the_last_one_fails_and_names_the_remedy() -> None:
     assert counts("ticks/") == ["1", "1"]
 
 
-def test_a_scheduler_that_was_overtaken_adds_no_task(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_racing_enqueue_once_calls_run_task_once(monkeypatch: pytest.MonkeyPatch) -> None:
     def enqueue() -> None:
         task_backends["default"].enqueue_once(tasks.count, "daily", datetime(2030, 1, 1, tzinfo=UTC))
 
@@ -409,16 +411,16 @@ def test_a_scheduler_that_was_overtaken_adds_no_task(monkeypatch: pytest.MonkeyP
     assert counts("ticks/") == ["1"]
 
 
-def test_a_task_of_a_backlog_takes_one_request(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_drains_backlog_with_single_ack_request_per_task(monkeypatch: pytest.MonkeyPatch) -> None:
     results = [tasks.echo.enqueue() for _ in range(10)]
     calls = record_calls(monkeypatch, current_client()._inner)
     work("default", "--max-tasks", "10")
-    assert [calls.count(each) for each in ("txn", "take", "ack")] == [1, 1, 10]
-    assert not any(each.id.rpartition(".")[2] in call for each in results for call in calls)
-    assert {refreshed(each).status for each in results} == {"SUCCESSFUL"}
+    assert [calls.count(name) for name in ("txn", "take", "ack")] == [1, 1, 10]
+    assert not any(result.id.rpartition(".")[2] in call for result in results for call in calls)
+    assert {refreshed(result).status for result in results} == {"SUCCESSFUL"}
 
 
-def test_a_receiver_finds_the_result_and_holds_the_next_task_until_the_time_limit() -> None:
+def test_blocked_task_finished_receiver_sees_result_and_prefetched_task_is_released() -> None:
     seen = []
 
     def receiver(task_result: Any, **_: object) -> None:
@@ -436,7 +438,7 @@ def test_a_receiver_finds_the_result_and_holds_the_next_task_until_the_time_limi
     assert seen == [("SUCCESSFUL", 1)] * 2
 
 
-def test_a_running_task_has_its_attempts_and_the_time_of_the_last() -> None:
+def test_running_task_reports_attempt_count_and_last_attempt_time() -> None:
     result = tasks.echo.enqueue()
     queue = client.queue(QUEUE, ttl="1h")
     queue.get().retry(0)
@@ -446,7 +448,7 @@ def test_a_running_task_has_its_attempts_and_the_time_of_the_last() -> None:
         assert result.last_attempted_at == max(result.enqueued_at, queue.job(job.id).started)
 
 
-def test_results_can_be_turned_off() -> None:
+def test_task_stores_no_result_when_results_are_disabled() -> None:
     with override_settings(TASKS=tasks_with(RESULTS=False)):
         result = tasks.count.enqueue()
         work()
@@ -455,7 +457,7 @@ def test_results_can_be_turned_off() -> None:
             result.refresh()
 
 
-def test_a_task_whose_result_is_refused_runs_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_result_over_quota_is_dropped_without_rerunning_task(caplog: pytest.LogCaptureFixture) -> None:
     with LocalCluster(1, options=["--quota-bytes", "50000"]) as cluster, using(cluster.endpoints):
         tasks.misbehave.enqueue("bulky")
         work()
@@ -463,11 +465,11 @@ def test_a_task_whose_result_is_refused_runs_once(caplog: pytest.LogCaptureFixtu
         assert "The status SUCCESSFUL of <job" in caplog.text
 
 
-def test_a_repeated_run_of_a_schedule_adds_no_task(monkeypatch: pytest.MonkeyPatch) -> None:
-    named = []
+def test_repeated_schedule_run_enqueues_no_duplicate_task(monkeypatch: pytest.MonkeyPatch) -> None:
+    reported = []
 
     def enqueued(task: str, task_id: str) -> None:
-        named.append((task, tasks.count.get_result(task_id).status))
+        reported.append((task, tasks.count.get_result(task_id).status))
 
     def schedule(name: str, function: Any, *, retry: bool, **_: object) -> None:
         assert retry
@@ -478,13 +480,15 @@ def test_a_repeated_run_of_a_schedule_adds_no_task(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(current_client(), "schedule", schedule)
     with override_settings(RAFTKV_SCHEDULES={"daily": {"CALL": COUNT, "CRON": "0 0 * * *"}}):
         load_schedules()["daily"]()
-    assert named == [(COUNT, "READY"), (COUNT, "SUCCESSFUL"), (COUNT, "READY")]
+    assert reported == [(COUNT, "READY"), (COUNT, "SUCCESSFUL"), (COUNT, "READY")]
     assert counts("ticks/") == ["1", "1"]
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])
 @pytest.mark.parametrize("task", [tasks.switch_context, tasks.switch_context_async], ids=["sync", "async"])
-def test_task_does_not_inherit_context(task: Any, concurrency: int) -> None:
+def test_task_does_not_inherit_language_time_zone_or_context_of_previous_task(
+    task: Any, concurrency: int
+) -> None:
     results = [task.enqueue() for _ in range(3)]
     work(f"--concurrency={concurrency}")
     for result in results:
@@ -506,7 +510,9 @@ def test_tasks_reuse_database_and_cache_connections(concurrency: int) -> None:
     assert len(set(tasks.used_connections)) <= concurrency
 
 
-def test_old_connections_are_closed_but_not_that_of_a_test(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_db_connection_is_closed_around_task_except_inside_transaction(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     closed_at = []
     connection.ensure_connection()
     monkeypatch.setattr(connection, "close", lambda: closed_at.append(counts("runs")))
@@ -520,7 +526,7 @@ def test_old_connections_are_closed_but_not_that_of_a_test(monkeypatch: pytest.M
     assert len(closed_at) == 2
 
 
-def test_a_task_is_serialized_at_once_and_added_at_the_commit(caplog: pytest.LogCaptureFixture) -> None:
+def test_task_is_serialized_immediately_and_enqueued_on_commit(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("DEBUG", "django.tasks")
     pages = [1]
     with transaction.atomic():
@@ -539,7 +545,7 @@ def test_a_task_is_serialized_at_once_and_added_at_the_commit(caplog: pytest.Log
     assert refreshed(result).return_value == [[[1]], {}]
 
 
-def test_a_rollback_drops_only_the_tasks_of_its_block() -> None:
+def test_savepoint_rollback_drops_only_tasks_enqueued_in_inner_block() -> None:
     with transaction.atomic():
         kept = tasks.echo.enqueue()
         with transaction.atomic():
@@ -550,27 +556,27 @@ def test_a_rollback_drops_only_the_tasks_of_its_block() -> None:
         dropped.refresh()
 
 
-def test_a_put_that_fails_at_the_commit_is_logged_and_raised(caplog: pytest.LogCaptureFixture) -> None:
-    nowhere = f"http://127.0.0.1:{reserve_ports(1)[0]}"
-    with using(nowhere, TIMEOUT=0.1), pytest.raises(raftkv.Unreachable), transaction.atomic():
+def test_enqueue_failure_on_commit_is_logged_and_raised(caplog: pytest.LogCaptureFixture) -> None:
+    dead_url = f"http://127.0.0.1:{reserve_ports(1)[0]}"
+    with using(dead_url, TIMEOUT=0.1), pytest.raises(raftkv.Unreachable), transaction.atomic():
         result = tasks.count.enqueue()
     assert f"enqueuing {COUNT} ({result.id}) failed" in caplog.text
 
 
-def test_outside_a_transaction_enqueue_does_not_touch_the_database() -> None:
+def test_enqueue_outside_transaction_opens_no_database_connection() -> None:
     with ThreadPoolExecutor(1) as thread:
         assert refreshed(thread.submit(tasks.echo.enqueue).result()).status == "READY"
         assert thread.submit(connections.all, initialized_only=True).result() == []
 
 
-def test_waiting_for_the_commit_can_be_turned_off() -> None:
+def test_task_is_enqueued_immediately_when_enqueue_on_commit_is_false() -> None:
     with override_settings(TASKS=tasks_with(ENQUEUE_ON_COMMIT=False)), transaction.atomic():
         assert refreshed(tasks.echo.enqueue()).status == "READY"
     with pytest.raises(ImproperlyConfigured, match="True or False"):
         TaskBackend("default", tasks_with(ENQUEUE_ON_COMMIT="no")["default"])
 
 
-def test_a_backend_sends_nothing_until_it_is_used() -> None:
+def test_backend_does_not_contact_cluster_before_first_enqueue() -> None:
     with using(f"http://127.0.0.1:{reserve_ports(1)[0]}", TIMEOUT=0.1), ThreadPoolExecutor(1) as threads:
         threads.submit(tasks.echo.using, priority=1).result()
         assert client.state == "unknown"
@@ -578,7 +584,7 @@ def test_a_backend_sends_nothing_until_it_is_used() -> None:
             tasks.echo.enqueue()
 
 
-def test_mistakes_are_named() -> None:
+def test_invalid_queue_backend_or_option_raises_descriptive_error() -> None:
     with pytest.raises(CommandError, match="don't include male"):
         work("male")
     with pytest.raises(CommandError, match="must have the BACKEND"):
@@ -588,12 +594,12 @@ def test_mistakes_are_named() -> None:
             checks.run_checks()
 
 
-def test_the_check_finds_invalid_values_of_options() -> None:
+def test_system_check_reports_invalid_backend_ttl() -> None:
     with override_settings(TASKS=tasks_with(TTL="soon")):
-        assert [each.id for each in checks.run_checks(tags=["raftkv"])] == ["raftkv.E005"]
+        assert [problem.id for problem in checks.run_checks(tags=["raftkv"])] == ["raftkv.E005"]
 
 
-def test_workers_empty_the_queue_of_a_full_store() -> None:
+def test_worker_drains_queue_when_store_quota_is_exhausted() -> None:
     with LocalCluster(1, options=["--quota-bytes", "50000"]) as cluster, using(cluster.endpoints):
         tasks.echo.enqueue("x" * 30_000)
         with pytest.raises(raftkv.QuotaExceeded):  # noqa: PT012 - it takes several
@@ -604,7 +610,7 @@ def test_workers_empty_the_queue_of_a_full_store() -> None:
         assert list(client.queue(QUEUE).jobs()) == []
 
 
-def test_the_documented_permissions_suffice_in_a_sharded_store(tmp_path: Path) -> None:
+def test_documented_permissions_allow_tasks_schedules_and_rate_limits_when_sharded(tmp_path: Path) -> None:
     with running(tmp_path, "--nodes", "1", "--groups", "2", "--secure") as local:
         exported = dict(re.findall(r"(RAFTKV_\w+)=(\S+)", local.introduction()))
         endpoints = exported["RAFTKV_ENDPOINTS"]
@@ -612,8 +618,8 @@ def test_the_documented_permissions_suffice_in_a_sharded_store(tmp_path: Path) -
         with using(endpoints, CA=ca, TOKEN=tmp_path / exported["RAFTKV_TOKEN_FILE"]):
             for name, prefixes in (("app", ["django-tasks/"]), ("lacking", [])):
                 permissions = [
-                    raftkv.Permission(("read", "write"), prefix=f"{each}{{django.")
-                    for each in ("queues/", "rate-limiters/", *prefixes)
+                    raftkv.Permission(("read", "write"), prefix=f"{prefix}{{django.")
+                    for prefix in ("queues/", "rate-limiters/", *prefixes)
                 ]
                 permissions.append(raftkv.Permission(("read", "write", "watch"), prefix="schedules/{django."))
                 client.roles.set(name, permissions)
@@ -630,17 +636,17 @@ def test_the_documented_permissions_suffice_in_a_sharded_store(tmp_path: Path) -
             view = rate_limit(1, "1h")(lambda _: "page")
             assert view(RequestFactory().get("/")) == "page"
             assert view(RequestFactory().get("/")).status_code == 429
-            found = checks.run_checks(tags=["raftkv"], include_deployment_checks=True)
-            assert [each.id for each in found] == ["raftkv.W001"]
+            problems = checks.run_checks(tags=["raftkv"], include_deployment_checks=True)
+            assert [problem.id for problem in problems] == ["raftkv.W001"]
         with using(endpoints, CA=ca, TOKEN=""):
-            found = checks.run_checks(tags=["raftkv"], include_deployment_checks=True)
-            assert [each.id for each in found] == ["raftkv.E004"]
+            problems = checks.run_checks(tags=["raftkv"], include_deployment_checks=True)
+            assert [problem.id for problem in problems] == ["raftkv.E004"]
 
 
-def test_nothing_is_skipped_when_a_worker_a_scheduler_and_the_leader_are_killed(tmp_path: Path) -> None:
+def test_no_task_or_scheduled_run_is_lost_when_worker_scheduler_and_leader_are_killed(tmp_path: Path) -> None:
     results = []
 
-    def go_on() -> None:
+    def enqueue_and_wait_for_ticks() -> None:
         ticks = len(counts("ticks/"))
         results.extend(tasks.count.enqueue("tasks") for _ in range(10))
         block_until(lambda: len(counts("ticks/")) >= ticks + 2, "the schedule goes on")
@@ -651,10 +657,10 @@ def test_nothing_is_skipped_when_a_worker_a_scheduler_and_the_leader_are_killed(
         using(cluster.endpoints) as options,
         managing(tmp_path, *commands, RAFTKV=options, RAFTKV_SCHEDULES=EVERY_SECOND) as programs,
     ):
-        alive = {each.process.pid: each for each in programs}
-        block_until(lambda: all(each.find("Working on|Running the") for each in programs), "all have started")
+        alive = {proc.process.pid: proc for proc in programs}
+        block_until(lambda: all(proc.find("Working on|Running the") for proc in programs), "all have started")
         block_until(lambda: not checks.run_checks(include_deployment_checks=True, tags=["raftkv"]), "health")
-        go_on()
+        enqueue_and_wait_for_ticks()
 
         hanging = tasks.hang_at_first.enqueue()
         alive.pop(int(block_until(lambda: client.get("hanging")).text)).kill()
@@ -663,18 +669,18 @@ def test_nothing_is_skipped_when_a_worker_a_scheduler_and_the_leader_are_killed(
         holder = client.leader("schedules/{django.tick}/leader")
         alive.pop(int(re.findall(rb"process (\d+)", holder.value)[0])).kill()
         client.revoke(holder.lease)
-        go_on()
+        enqueue_and_wait_for_ticks()
 
         results.extend(tasks.count.enqueue("tasks") for _ in range(30))
         cluster.leader().kill()
-        go_on()
+        enqueue_and_wait_for_ticks()
 
         for program in reversed(alive.values()):
             asyncio.run(program.stop())
         work()
         assert refreshed(hanging).return_value == 2
-        assert {refreshed(each).status for each in results} == {"SUCCESSFUL"}
+        assert {refreshed(result).status for result in results} == {"SUCCESSFUL"}
         assert counts("tasks/") == ["1"] * len(results)
-        due = {each.due for each in client.schedule_runs("django.tick")}
+        due = {record.due for record in client.schedule_runs("django.tick")}
         assert (max(due) - min(due)).total_seconds() == len(due) - 1
         assert counts("ticks/") == ["1"] * len(due)

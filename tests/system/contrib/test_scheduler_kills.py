@@ -1,4 +1,7 @@
-"""Three processes of each scheduler. One is killed when it has claimed a run, and then raftkv's leader."""
+"""Tests for failover of APScheduler and Celery beat, with three processes each.
+
+One process is killed after claiming a run, and then the raftkv leader is killed.
+"""
 
 from __future__ import annotations
 
@@ -69,56 +72,56 @@ def tick(_):
 
 
 async def kill_one_and_the_leader(site: Site, programs: list[Program], count: Callable[[], int]) -> Program:
-    """Returns the program that was killed. There are new runs before and after each kill."""
+    """Kill a scheduler and then the leader, checking that runs continue. Return the killed scheduler."""
 
-    async def goes_on(when: str) -> None:
+    async def wait_for_runs(when: str) -> None:
         target = count() + 2
         await until(lambda: count() >= target, f"runs {when}")
 
-    await goes_on("at first")
+    await wait_for_runs("at first")
     (site.cluster.directory / "die").touch()
-    (killed,) = await until(lambda: [each for each in programs if each.process.poll()], "one is killed")
+    (killed,) = await until(lambda: [proc for proc in programs if proc.process.poll()], "one is killed")
     assert killed.process.returncode == -signal.SIGKILL
-    await goes_on("without one process")
+    await wait_for_runs("without one process")
     (await site.cluster.leader()).kill()
-    await goes_on("without the leader")
-    await goes_on("with the new leader")
-    assert [each for each in programs if each.process.poll() is not None] == [killed]
+    await wait_for_runs("without the leader")
+    await wait_for_runs("with the new leader")
+    assert [program for program in programs if program.process.poll() is not None] == [killed]
     return killed
 
 
-async def test_apscheduler(site: Site) -> None:
+async def test_apscheduler_skips_no_run_when_scheduler_and_leader_are_killed(site: Site) -> None:
     (site.cluster.directory / "shop.py").write_text(DYING + APSCHEDULER)
     schedulers = [site.start("python shop.py") for _ in range(3)]
-    for each in schedulers:
-        await each.logs("ready")
+    for scheduler in schedulers:
+        await scheduler.logs("ready")
 
-    def seconds(what: str, *programs: Program) -> list[int]:
-        return [int(second) for each in programs for second in each.find(rf"{what} (\d+)\n")]
+    def seconds(event: str, *programs: Program) -> list[int]:
+        return [int(second) for program in programs for second in program.find(rf"{event} (\d+)\n")]
 
     killed = await kill_one_and_the_leader(site, schedulers, lambda: len(seconds("ran", *schedulers)))
     ran = seconds("ran", *schedulers)
     due = set(range(min(ran), max(ran) + 1)) - set(seconds("began", killed))
     await until(lambda: due <= set(seconds("ran", *schedulers)), "all due runs")
     # A machine that stalls for seconds may repeat a run, but not silently.
-    assert len(ran) == len(set(ran)) or any(each.find("may be repeated") for each in schedulers)
+    assert len(ran) == len(set(ran)) or any(scheduler.find("may be repeated") for scheduler in schedulers)
 
 
 @needs("redis-server")
-async def test_celery(site: Site) -> None:
+async def test_celery_runs_every_claimed_task_when_beat_and_leader_are_killed(site: Site) -> None:
     (site.cluster.directory / "shop.py").write_text(DYING + CELERY)
     redis = site.start(f"redis-server --bind 127.0.0.1 --port {site.broker_port} --save ''")
     await redis.logs("Ready to accept connections")
     worker = site.start("celery --app shop worker --pool solo --without-mingle --loglevel INFO")
     beats = [site.start("celery --app shop beat --loglevel INFO") for _ in range(3)]
-    for each in beats:
-        await each.logs("beat: Starting")
+    for beat in beats:
+        await beat.logs("beat: Starting")
 
     def ran() -> Counter[str]:
         return Counter(worker.find(r"Task tick\[(\S+)\] succeeded"))
 
     def logged(pattern: str) -> list[str]:
-        return [task_id for each in beats for task_id in each.find(pattern)]
+        return [task_id for beat in beats for task_id in beat.find(pattern)]
 
     key = "celery-beat/{shop}/last/tick"
     first = (await until(lambda: site.client.get(key), "the first beat writes")).json()
@@ -132,6 +135,6 @@ async def test_celery(site: Site) -> None:
     await until(lambda: claimed <= set(ran()), "all runs, also that of the killed beat")
     repeated = {task_id for task_id, times in ran().items() if times > 1}
     assert repeated <= set(logged(r"Taking over the task (\S+)"))
-    for each in beats:
-        if each is not killed:
-            await each.stop()
+    for beat in beats:
+        if beat is not killed:
+            await beat.stop()

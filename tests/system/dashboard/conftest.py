@@ -1,4 +1,4 @@
-"""A page that must have no errors, a check of its accessibility, and a cluster to show."""
+"""Dashboard fixtures: a page that fails on JavaScript errors, an accessibility check, and a cluster."""
 
 from __future__ import annotations
 
@@ -39,7 +39,8 @@ def page(browser: Browser) -> Iterator[Page]:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    steady = ["--election-timeout-min=2s", "--election-timeout-max=3s"]  # beside a busy browser
+    # the browser competes for CPU
+    steady = ["--election-timeout-min=2s", "--election-timeout-max=3s"]
     with LocalCluster(directory=tmp_path, options=steady) as started:
         yield started
 
@@ -56,9 +57,7 @@ def axe(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 @pytest.fixture
 def check_access(page: Page, axe: str) -> Callable[[], None]:
-    """axe-core finds nothing, and nothing is wider than the screen: on a dark phone, and on a light
-    desktop.
-    """
+    """Return a check for axe-core violations and horizontal overflow, on a dark phone and a light desktop."""
 
     def check() -> None:
         if page.evaluate("typeof axe") == "undefined":
@@ -67,8 +66,8 @@ def check_access(page: Page, axe: str) -> Callable[[], None]:
             page.emulate_media(color_scheme=scheme)
             page.set_viewport_size({"width": width, "height": 800})
             search = "axe.run({resultTypes: ['violations']}).then((result) => result.violations)"
-            found = page.evaluate(search) and page.evaluate(search)  # the page may change during a search
-            assert not [(each["id"], each["nodes"][0]["html"]) for each in found]
+            violations = page.evaluate(search) and page.evaluate(search)  # the page may change mid-scan
+            assert not [(violation["id"], violation["nodes"][0]["html"]) for violation in violations]
             assert page.evaluate("document.documentElement.scrollWidth") <= width
 
     return check

@@ -1,4 +1,4 @@
-"""An administrator manages users, roles and tokens on the page."""
+"""Tests for managing users, roles and tokens on the dashboard's Access page."""
 
 from __future__ import annotations
 
@@ -24,14 +24,16 @@ def grant_permissions(page: Page) -> None:
     page.get_by_role("checkbox", name="write").check()
     click(page, "Grant")
     see(page, "read, write on the prefix app/")
-    see(page, "read on the prefix \\xff")  # it is kept
+    see(page, "read on the prefix \\xff")  # the existing permission is preserved
     page.get_by_label("Role name").fill("ops")
     page.get_by_label("Applies to").select_option("admin")
     click(page, "Grant")
     expect(page.get_by_role("checkbox", name="ops")).to_be_visible()
 
 
-def test_users_roles_and_tokens(page: Page, tmp_path: Path, check_access: Callable[[], None]) -> None:
+def test_user_role_and_token_changes_on_access_page_take_effect_in_api(
+    page: Page, tmp_path: Path, check_access: Callable[[], None]
+) -> None:
     def confirm(name: str, text: str) -> None:
         click(page, name)
         click(page, "Confirm")

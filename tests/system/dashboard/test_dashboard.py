@@ -1,4 +1,4 @@
-"""The page of real nodes."""
+"""Browser tests for the dashboard on real nodes: failover, keys, coordination, operations and sign-in."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ Check = Callable[[], None]
 
 @pytest.fixture
 def single(tmp_path: Path) -> Iterator[LocalCluster]:
-    """A cluster of one node, which doesn't have to wait for an election."""
+    """A single-node cluster, which doesn't have to wait for an election."""
     with LocalCluster(nodes=1, directory=tmp_path) as started:
         yield started
 
 
 def press(page: Page, name: str) -> None:
-    """With the keyboard alone."""
+    """Activate a link or button using only the keyboard."""
     see(page, name)
     for _ in range(60):
         page.keyboard.press("Tab")
@@ -46,7 +46,9 @@ def press(page: Page, name: str) -> None:
 
 
 @pytest.mark.parametrize("path", ["ui", "ui/"])
-def test_the_page_works_under_a_prefix(page: Page, tmp_path: Path, path: str) -> None:
+def test_dashboard_behind_proxy_requests_only_urls_under_path_prefix(
+    page: Page, tmp_path: Path, path: str
+) -> None:
     prefix = "http://localhost:8999/tools/kv/"
     outside = []
 
@@ -69,7 +71,9 @@ def test_the_page_works_under_a_prefix(page: Page, tmp_path: Path, path: str) ->
     assert not outside
 
 
-def test_the_page_outlives_its_node(page: Page, cluster: LocalCluster, check_access: Check) -> None:
+def test_dashboard_fails_over_from_killed_node_and_reports_quorum_loss(
+    page: Page, cluster: LocalCluster, check_access: Check
+) -> None:
     old = cluster.leader()
     second, last = (node for node in cluster.nodes if node is not old)
     page.goto(f"http://localhost:{old.port}/ui")
@@ -113,14 +117,16 @@ def test_the_page_outlives_its_node(page: Page, cluster: LocalCluster, check_acc
     see(page, "3 of 3 nodes up")
 
 
-def test_a_read_without_a_response_is_repeated(page: Page, cluster: LocalCluster) -> None:
+def test_key_listing_is_retried_after_network_errors(page: Page, cluster: LocalCluster) -> None:
     page.route("**/v1/kv?*", lambda route: route.abort(), times=len(cluster.nodes))
     page.goto(f"{cluster.nodes[0].url}/ui#keys")
     see(page, "There are no keys here")
 
 
-def test_nodes_that_the_browser_cannot_reach(page: Page, cluster: LocalCluster) -> None:
-    """As through kubectl port-forward."""
+def test_node_unreachable_from_browser_shows_status_reported_by_peer(
+    page: Page, cluster: LocalCluster
+) -> None:
+    """This happens with kubectl port-forward."""
     page.route(lambda url: not url.startswith(cluster.nodes[0].url), lambda route: route.abort())
     page.goto(f"{cluster.nodes[0].url}/ui")
     see(page, "3 of 3 nodes up")
@@ -130,7 +136,9 @@ def test_nodes_that_the_browser_cannot_reach(page: Page, cluster: LocalCluster) 
     expect(row_of(page, "n3")).to_contain_text("unreachable")
 
 
-def test_other_programs_get_no_credentials(page: Page, cluster: LocalCluster) -> None:
+def test_credentials_are_not_sent_to_non_node_at_advertised_address(
+    page: Page, cluster: LocalCluster
+) -> None:
     """Through a tunnel, the address that a node advertises may belong to something else."""
     other = cluster.node("n3").url
     received = []
@@ -149,7 +157,9 @@ def test_other_programs_get_no_credentials(page: Page, cluster: LocalCluster) ->
     assert "secret" not in str(received)
 
 
-def test_editing_a_key_that_has_changed(page: Page, single: LocalCluster, check_access: Check) -> None:
+def test_key_editor_shows_conflict_before_overwriting_concurrent_change(
+    page: Page, single: LocalCluster, check_access: Check
+) -> None:
     with single.client(timeout=DEADLINE_S) as client:
         client.put("app/config", '{"id":12345678901234567890,"workers":1}')
         client.put(b"app/\xff?", b"\0\1A")
@@ -162,19 +172,19 @@ def test_editing_a_key_that_has_changed(page: Page, single: LocalCluster, check_
         page.keyboard.type("<b>mine</b> ä")
         click(page, "Cluster")
         see(page, "Timeline")
-        page.go_back()  # the text is kept, with the revision that it is based on
+        page.go_back()  # the draft and its base revision are preserved
         lease = int(Server(single.nodes[0].port).call("lease/grant", TTL=1000)["ID"])
         client.put(
             "app/config", '{"id":12345678901234567890,"workers":2}', lease=lease, content_type="text/x"
         )
         press(page, "Save")
-        press(page, "Confirm")  # it isn't JSON
+        press(page, "Confirm")  # the invalid JSON warning
         expect(page.locator("[role=alert] ins")).to_have_text('+ "workers": 2')
         assert client.get("app/config").version == 2
         check_access()
         press(page, "Save")
-        press(page, "Confirm")  # it isn't JSON
-        see(page, "+ <b>mine</b> ä")  # in its history
+        press(page, "Confirm")  # the invalid JSON warning
+        see(page, "+ <b>mine</b> ä")  # in the key's history
         saved = client.get("app/config")
         assert (saved.text, saved.lease, saved.content_type) == ("<b>mine</b> ä", lease, "text/x")
         click(page, "All keys")
@@ -190,15 +200,17 @@ def test_editing_a_key_that_has_changed(page: Page, single: LocalCluster, check_
 
 
 @pytest.mark.parametrize(("key", "twin"), [("/config/db", "config/db"), ("..", "other")])
-def test_a_key_is_deleted_behind_a_proxy(page: Page, single: LocalCluster, key: str, twin: str) -> None:
-    def tidy(route: Route) -> None:
+def test_delete_removes_only_selected_key_behind_path_normalizing_proxy(
+    page: Page, single: LocalCluster, key: str, twin: str
+) -> None:
+    def normalize_path(route: Route) -> None:
         url = urlsplit(route.request.url)
         route.continue_(url=url._replace(path=posixpath.normpath(unquote(url.path))).geturl())
 
     with single.client(timeout=DEADLINE_S) as client:
-        for each in (key, twin):
-            client.put(each, f"the value of {each}")
-        page.route("**/v1/**", tidy)
+        for stored_key in (key, twin):
+            client.put(stored_key, f"the value of {stored_key}")
+        page.route("**/v1/**", normalize_path)
         page.goto(f"{single.nodes[0].url}/ui#keys?key={quote(key, safe='')}")
         see(page, f"the value of {key}")
         for name in ("Delete", "Confirm"):
@@ -208,7 +220,7 @@ def test_a_key_is_deleted_behind_a_proxy(page: Page, single: LocalCluster, key: 
         assert [item.key for item in client.page().items] == [twin]
 
 
-def test_invalid_json_is_saved_only_after_a_warning(page: Page, tmp_path: Path) -> None:
+def test_saving_invalid_json_requires_confirmation(page: Page, tmp_path: Path) -> None:
     def save(key: str, text: str) -> None:
         page.goto(f"{cluster.nodes[0].url}/ui#keys?key={key}")
         expect(page.get_by_role("heading", name=key, exact=True)).to_be_visible()
@@ -242,7 +254,9 @@ def test_invalid_json_is_saved_only_after_a_warning(page: Page, tmp_path: Path) 
             see(page, "Saved as revision")
 
 
-def test_a_lock_queue(page: Page, single: LocalCluster, check_access: Check) -> None:
+def test_coordination_page_shows_lock_waiter_becoming_holder(
+    page: Page, single: LocalCluster, check_access: Check
+) -> None:
     node = Server(single.nodes[0].port)
     node.call("/v1/services/web", id="web-1", address="10.0.0.1:80", ttl="1h")
     node.call("/v1/elections/boss", value="cleo", ttl="1h")
@@ -260,7 +274,9 @@ def test_a_lock_queue(page: Page, single: LocalCluster, check_access: Check) -> 
         expect(queue).to_contain_text(["holderbob"])
 
 
-def test_semaphores_and_rate_limiters(page: Page, single: LocalCluster, check_access: Check) -> None:
+def test_coordination_page_lists_lock_types_and_rate_limiter_usage(
+    page: Page, single: LocalCluster, check_access: Check
+) -> None:
     with (
         single.client(timeout=DEADLINE_S) as client,
         client.semaphore("pool", 3, ttl=3600),
@@ -284,7 +300,7 @@ def test_semaphores_and_rate_limiters(page: Page, single: LocalCluster, check_ac
         check_access()
 
 
-# This returns the long numbers that are broken across lines, or reach beyond their card or scrolling area.
+# Returns the long numbers that wrap across lines, or overflow their card or scroll area.
 CUT_NUMBERS = r"""() => {
   const [walker, cut] = [document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT), []];
   for (let node; (node = walker.nextNode()); )
@@ -300,13 +316,14 @@ CUT_NUMBERS = r"""() => {
 }"""
 
 
-def test_the_long_numbers_of_a_restored_cluster_are_whole(page: Page, single: LocalCluster) -> None:
-    (node,), backup = single.nodes, single.directory / "backup.snap"
+def test_long_revisions_and_lease_ids_are_not_wrapped_or_clipped(page: Page, single: LocalCluster) -> None:
+    (node,) = single.nodes
+    backup = single.directory / "backup.snap"
     subprocess.run([*PROGRAM, "backup", backup, "--endpoints", node.url], check=True)
     node.kill()
     node.data_dir = single.directory / "restored"
-    place = ["--data-dir", str(node.data_dir), "--id", node.name, "--cluster", node.cluster]
-    subprocess.run([*PROGRAM, "restore", backup, *place], check=True)
+    node_options = ["--data-dir", str(node.data_dir), "--id", node.name, "--cluster", node.cluster]
+    subprocess.run([*PROGRAM, "restore", backup, *node_options], check=True)
     single.start()
     server = Server(node.port)
     lease = 2**63 - 25
@@ -336,7 +353,9 @@ def test_the_long_numbers_of_a_restored_cluster_are_whole(page: Page, single: Lo
         assert not re.search("group|shard", page.inner_text("body"), re.IGNORECASE)
 
 
-def test_operations_ask_first(page: Page, cluster: LocalCluster, check_access: Check) -> None:
+def test_backup_leader_transfer_and_membership_changes_run_after_confirmation(
+    page: Page, cluster: LocalCluster, check_access: Check
+) -> None:
     target = next(node.name for node in cluster.nodes if node is not cluster.leader())
     page.goto(f"{cluster.nodes[0].url}/ui#operations")
     click(page, "Remove")
@@ -369,14 +388,16 @@ def test_operations_ask_first(page: Page, cluster: LocalCluster, check_access: C
     see(page, f"transfers leadership to {target}")
     see(page, "3 of 3 nodes up")
     click(page, "Operations")
-    member.select_option("n1")  # the page's own
+    member.select_option("n1")  # the node that served the page
     for name in ("Remove", "Confirm"):
         click(page, name)
     expect(page).to_have_url(f"{cluster.node('n2').url}/ui")
     see(page, "2 of 2 nodes up")
 
 
-def test_signing_in(page: Page, tmp_path: Path, check_access: Check) -> None:
+def test_signed_in_user_sees_only_permitted_keys_and_actions(
+    page: Page, tmp_path: Path, check_access: Check
+) -> None:
     (token := tmp_path / "token").write_text("0123456789abcdef0123")
     with LocalCluster(directory=tmp_path, options=[f"--root-token-file={token}"]) as cluster:
         root = Server(cluster.nodes[0].port, f"Bearer {token.read_text()}")
@@ -397,7 +418,7 @@ def test_signing_in(page: Page, tmp_path: Path, check_access: Check) -> None:
             click(page, "Sign in")
             see(page, text)
         assert "secret" not in page.inner_text("body")
-        cluster.nodes[0].kill()  # she stays signed in
+        cluster.nodes[0].kill()  # the user stays signed in
         for name in ("app/", "a"):
             click(page, name)
         see(page, "visible")
@@ -413,7 +434,9 @@ def test_signing_in(page: Page, tmp_path: Path, check_access: Check) -> None:
         see(page, "Transfer leadership")
 
 
-def test_the_page_warns_of_the_same_as_raftkv_status(page: Page, tmp_path: Path, check_access: Check) -> None:
+def test_dashboard_shows_same_warnings_as_status_command(
+    page: Page, tmp_path: Path, check_access: Check
+) -> None:
     options = ["--quota-bytes=10000", "--slow-fsync=600s"]
     with LocalCluster(nodes=1, directory=tmp_path, options=options) as cluster:
         url = cluster.nodes[0].url
@@ -431,7 +454,9 @@ def test_the_page_warns_of_the_same_as_raftkv_status(page: Page, tmp_path: Path,
         check_access()
 
 
-def test_the_activity_shows_who_makes_the_load(page: Page, single: LocalCluster, check_access: Check) -> None:
+def test_activity_page_shows_busiest_prefixes_and_clients(
+    page: Page, single: LocalCluster, check_access: Check
+) -> None:
     with single.client(timeout=DEADLINE_S) as client:
         for number in range(30):
             client.put(f"cache/<b>pages/{number}", "v")

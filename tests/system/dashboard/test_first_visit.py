@@ -1,4 +1,7 @@
-"""The one test in a browser that isn't ``deep``. It downloads nothing, so the gate can run it."""
+"""Test for dashboard failover right after the page loads.
+
+This is the only browser test that isn't ``deep``. It downloads nothing, so the gate can run it.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,9 @@ from tests.support.dashboard.browser import click, see
 from tests.support.waiting import DEADLINE_S
 
 
-def test_its_node_dies_before_the_page_has_asked_the_others(page: Page, cluster: LocalCluster) -> None:
+def test_dashboard_fails_over_when_serving_node_dies_after_first_poll(
+    page: Page, cluster: LocalCluster
+) -> None:
     with cluster.client(timeout=DEADLINE_S) as client:
         client.put("key", "still there")
     page.add_init_script("Object.defineProperty(document, 'hidden', {value: true})")  # so it polls only once

@@ -1,4 +1,4 @@
-"""The page shows who changed a key and when, and brings earlier values back."""
+"""Tests for the dashboard's key history, revert and prefix rollback."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ TOKEN = "0123456789abcdef0123"
 
 @pytest.fixture
 def ada(page: Page, tmp_path: Path) -> Iterator[Client]:
-    """Her client. The page shows the folder ``app/`` to root."""
+    """A client for the user ada. The page is signed in as root and shows the prefix ``app/``."""
     (tmp_path / "token").write_text(TOKEN)
     with LocalCluster(1, directory=tmp_path, options=[f"--root-token-file={tmp_path / 'token'}"]) as cluster:
         root = Server(cluster.nodes[0].port, f"Bearer {TOKEN}")
@@ -39,21 +39,23 @@ def revert(page: Page, revision: int) -> None:
     click(page, "Confirm")
 
 
-def test_versions_with_times_and_users(page: Page, ada: Client, check_access: Callable[[], None]) -> None:
-    began = datetime.now(UTC).replace(microsecond=0)
+def test_key_history_shows_time_and_user_and_reverts_to_chosen_version(
+    page: Page, ada: Client, check_access: Callable[[], None]
+) -> None:
+    started_at = datetime.now(UTC).replace(microsecond=0)
     leased = ada.put("app/k", "leased", ttl=3600).revision
     revisions = [
-        ada.put("app/k", f"value {each}", content_type=f"text/v{each}").revision for each in range(7)
+        ada.put("app/k", f"value {index}", content_type=f"text/v{index}").revision for index in range(7)
     ]
     click(page, "Refresh")
     click(page, "k")
     versions = page.get_by_role("article")
     expect(versions).to_have_count(5)
     expect(versions.first).to_contain_text("by ada")
-    assert began <= datetime.fromisoformat(str(versions.first.locator("time").get_attribute("datetime")))
+    assert started_at <= datetime.fromisoformat(str(versions.first.locator("time").get_attribute("datetime")))
     click(page, "Older versions")
     expect(versions.locator("ins")).to_have_text(
-        [*(f"+ value {each}" for each in range(6, -1, -1)), "+ leased"]
+        [*(f"+ value {index}" for index in range(6, -1, -1)), "+ leased"]
     )
     expect(page.get_by_role("button", name="Older versions")).to_be_hidden()
     for revision in (leased, revisions[-1]):
@@ -71,7 +73,9 @@ def test_versions_with_times_and_users(page: Page, ada: Client, check_access: Ca
     assert (item.text, item.content_type) == ("value 3", "text/v3")
 
 
-def test_a_deleted_key_comes_back(page: Page, ada: Client, check_access: Callable[[], None]) -> None:
+def test_deleted_key_is_listed_and_restored_by_revert(
+    page: Page, ada: Client, check_access: Callable[[], None]
+) -> None:
     revision = ada.put(b"app/\xff", b"\0\xfe").revision
     ada.delete(b"app/\xff")
     click(page, "Show deleted keys")
@@ -86,8 +90,8 @@ def test_a_deleted_key_comes_back(page: Page, ada: Client, check_access: Callabl
     see(page, "The history has none here.")
 
 
-def preview(page: Page, moment: object) -> None:
-    page.get_by_label("Return to").fill(str(moment))
+def preview(page: Page, point_in_time: object) -> None:
+    page.get_by_label("Return to").fill(str(point_in_time))
     click(page, "Preview")
 
 
@@ -100,7 +104,7 @@ def values_of(client: Client) -> dict[str, str]:
     return {item.key: item.text for item in client.scan("app/")}
 
 
-def test_a_prefix_is_rolled_back_and_that_is_undone(
+def test_prefix_rollback_skips_conflicts_and_leased_keys_and_can_be_undone(
     page: Page, ada: Client, check_access: Callable[[], None]
 ) -> None:
     good = max(ada.put(f"app/{name}", "good").revision for name in ("changed", "conflict", "deleted"))
@@ -131,7 +135,7 @@ def test_a_prefix_is_rolled_back_and_that_is_undone(
     assert values_of(ada) == bad
 
 
-def test_an_interrupted_rollback_is_continued(page: Page, ada: Client) -> None:
+def test_continue_button_completes_interrupted_rollback(page: Page, ada: Client) -> None:
     good = ada.put("app/k", "good").revision
     ada.put("app/k", "bad")
     preview(page, "soon")
@@ -145,11 +149,11 @@ def test_an_interrupted_rollback_is_continued(page: Page, ada: Client) -> None:
     assert values_of(ada) == {"app/k": "good"}
 
 
-def test_a_time_is_in_the_zone_of_the_browser(page: Page, ada: Client) -> None:
+def test_rollback_time_is_interpreted_in_browser_time_zone(page: Page, ada: Client) -> None:
     page.context.new_cdp_session(page).send("Emulation.setTimezoneOverride", {"timezoneId": "Asia/Tokyo"})
-    with page.expect_request("**/v1/diff*") as asked:
+    with page.expect_request("**/v1/diff*") as request:
         preview(page, "2020-01-02 09:00")
-    assert "from=2020-01-02T00%3a00%3a00" in asked.value.url
-    with page.expect_request("**/v1/diff*") as asked:
+    assert "from=2020-01-02T00%3a00%3a00" in request.value.url
+    with page.expect_request("**/v1/diff*") as request:
         preview(page, "09:20")
-    assert "T00%3a20%3a00" in asked.value.url
+    assert "T00%3a20%3a00" in request.value.url

@@ -1,4 +1,4 @@
-"""The view of queues, jobs and schedules."""
+"""Tests for the dashboard's Jobs page: queues, jobs and schedules."""
 
 from __future__ import annotations
 
@@ -60,7 +60,9 @@ def add_dead_letters(client: Client, name: str, jobs: dict[str, object]) -> None
     queue.work(reject, max_jobs=len(jobs))
 
 
-def test_a_failed_task_is_read_and_retried(page: Page, client: Client, check_access: Check) -> None:
+def test_failed_task_shows_escaped_details_and_can_be_retried(
+    page: Page, client: Client, check_access: Check
+) -> None:
     task = {"task": "shop.send", "args": [2**63 - 1], "kwargs": {"to": MARKUP}}
     add_dead_letters(client, "django.default", {TASK_ID: task})
     visit(page, client)
@@ -85,7 +87,7 @@ def test_a_failed_task_is_read_and_retried(page: Page, client: Client, check_acc
     see(page, "This job isn't in the queue")
 
 
-def test_each_state_has_its_list(page: Page, client: Client) -> None:
+def test_queue_page_lists_jobs_by_state_and_supports_cancel_and_pause(page: Page, client: Client) -> None:
     queue = client.queue("bücher/neu", ttl=3600)
     queue.put_many({"again": "null", "hangs": '{"task": 1}', "größe/7": b"\xffscan"})
     queue.put("x", id="later", delay="3.5h")
@@ -113,7 +115,9 @@ def test_each_state_has_its_list(page: Page, client: Client) -> None:
     ("name", "result", "waiting"),
     [("Retry all", "Retried 59 of 60 jobs.", 60), ("Delete all", "Deleted 60 jobs.", 1)],
 )
-def test_all_pages_of_dead_letters(page: Page, client: Client, name: str, result: str, waiting: int) -> None:
+def test_retry_all_and_delete_all_cover_every_page_of_dead_letters(
+    page: Page, client: Client, name: str, result: str, waiting: int
+) -> None:
     ids = [f"job-{number:02}" for number in range(61)]
     add_dead_letters(client, "mail", dict.fromkeys(ids, "x"))
     client.queue("mail").put("a new job", id="job-01")
@@ -130,7 +134,9 @@ def test_all_pages_of_dead_letters(page: Page, client: Client, name: str, result
     assert client.queue("mail").stats().waiting == waiting
 
 
-def test_group_actions_leave_other_groups_alone(page: Page, client: Client, check_access: Check) -> None:
+def test_retry_or_delete_of_failed_job_group_does_not_affect_other_groups(
+    page: Page, client: Client, check_access: Check
+) -> None:
     queue = client.queue("shop", ttl=3600)
     failures = [*[("pay", "Outage")] * 30, ("pay", "Declined"), ("send", "Outage")]
     for number, (task, error_type) in enumerate(failures):
@@ -151,7 +157,7 @@ def test_group_actions_leave_other_groups_alone(page: Page, client: Client, chec
     assert queue.stats().waiting == 30
 
 
-def test_failed_jobs_are_listed_if_node_cannot_group(page: Page, client: Client) -> None:
+def test_failed_jobs_are_listed_when_older_node_lacks_grouping(page: Page, client: Client) -> None:
     add_dead_letters(client, "mail", {"a": "x"})
     old_response = {"detail": "the name is one part of the path; write a / in it as %2F"}
     page.route("**/dead/groups?*", lambda route: route.fulfill(status=400, json=old_response))
@@ -161,7 +167,7 @@ def test_failed_jobs_are_listed_if_node_cannot_group(page: Page, client: Client)
     expect(rows(page, "Failed jobs")).to_have_count(1)
 
 
-def test_the_focus_never_passes_to_another_job(page: Page, client: Client) -> None:
+def test_list_refresh_does_not_move_keyboard_focus_to_another_job(page: Page, client: Client) -> None:
     add_dead_letters(client, "mail", {"b": "x"})
     visit(page, client)
     click(page, "mail")
@@ -173,7 +179,7 @@ def test_the_focus_never_passes_to_another_job(page: Page, client: Client) -> No
     expect(page.get_by_label("Resume mail")).to_be_focused()
 
 
-def test_a_refused_retry_says_how_far_it_got(page: Page, client: Client) -> None:
+def test_rejected_retry_all_reports_progress_and_error(page: Page, client: Client) -> None:
     add_dead_letters(client, "mail", dict.fromkeys("abc", "x"))
     page.route("**/b/retry?*", lambda route: route.fulfill(status=507, json={"detail": "the store is full"}))
     visit(page, client)
@@ -181,7 +187,7 @@ def test_a_refused_retry_says_how_far_it_got(page: Page, client: Client) -> None
     confirm(page, "Retry all", "Stopped after 2 jobs. The store is full.")
 
 
-def test_a_reader_sees_its_queues_and_no_buttons(page: Page, client: Client) -> None:
+def test_read_only_user_sees_only_permitted_queues_and_no_action_buttons(page: Page, client: Client) -> None:
     for name in ("mail", "secret"):
         add_dead_letters(client, name, {"a": "x"})
     client.roles.set("reader", [Permission(("read",), prefix="queues/{mail}/")])
@@ -198,7 +204,9 @@ def test_a_reader_sees_its_queues_and_no_buttons(page: Page, client: Client) -> 
     expect(page.locator("section .notice.bad")).to_be_visible()
 
 
-def test_tab_counts_failed_jobs_of_all_queues(page: Page, client: Client, check_access: Check) -> None:
+def test_jobs_tab_counts_failed_jobs_across_all_queues(
+    page: Page, client: Client, check_access: Check
+) -> None:
     add_dead_letters(client, "first", dict.fromkeys("ab", "x"))
     for number in range(100):
         client.queue(f"idle-{number}").pause()
@@ -212,7 +220,9 @@ def test_tab_counts_failed_jobs_of_all_queues(page: Page, client: Client, check_
     expect(tab).to_have_text("Jobs")
 
 
-def test_schedules(page: Page, client: Client, check_access: Check) -> None:
+def test_schedule_list_shows_failed_and_late_runs_and_links_to_task(
+    page: Page, client: Client, check_access: Check
+) -> None:
     def fail(run: object) -> None:
         scheduler.stop()
         raise OSError(MARKUP)
@@ -220,7 +230,7 @@ def test_schedules(page: Page, client: Client, check_access: Check) -> None:
     with Client(client.endpoints, token=ROOT_TOKEN, timeout=DEADLINE_S) as scheduler:
         scheduler.schedule("report", "* * * * * *", fail)
 
-    # A scheduler has left these keys long ago.
+    # Keys left by a scheduler that stopped long ago.
     due = "2020-01-01T03:00:00+00:00"
     state = {"cron": "0 3 * * *", "timezone": "UTC", "last": 1, "runs": 1, "next": {"after": 1, "due": due}}
     run = {"due": due, "started": due, "status": "succeeded", "process": "host:1"}
@@ -241,7 +251,7 @@ def test_schedules(page: Page, client: Client, check_access: Check) -> None:
     click(page, "shop.send")
     see(page, "raise OSError(MARKUP)")
 
-    # The same link shows the task's result, until that expires.
+    # The same link shows the task's result until the result expires.
     key = f"django-tasks/{{django.default}}/{TASK_ID}"
     result = {"task": "shop.send", "args": [], "kwargs": {}, "status": "SUCCESSFUL", "finished_at": due}
     client.put(key, result | {"worker_ids": ["host:2"]})

@@ -1,4 +1,4 @@
-"""The page of ``raftkv playground``."""
+"""Browser tests for ``raftkv playground``: fault injection, stories, traces and cross-site protection."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ def play(page: Page) -> None:
 
 
 def cut_between_followers(page: Page, url: str) -> None:
-    """Then a follower may fail, but not the leader. On a busy machine, the leader may change meanwhile."""
+    """Cut the link between the followers, so that the cluster can lose a follower but not the leader.
+
+    Retry if the leader changes meanwhile, as it may on a busy machine.
+    """
     while True:
         one, other = {"n1", "n2", "n3"} - {leader := leader_on(page)}
         cut = {"sources": [one], "targets": [other], "both_ways": True}
@@ -47,7 +50,9 @@ def cut_between_followers(page: Page, url: str) -> None:
         page.request.post(url.replace("ui", "playground/repair"), data="{}")
 
 
-def test_faults_under_load(page: Page, check_access: Callable[[], None]) -> None:
+def test_playground_shows_injected_faults_and_detects_missing_writes(
+    page: Page, check_access: Callable[[], None]
+) -> None:
     with playground("--nodes=3", "--consensus=mixed") as url:
         page.goto(url)
         expect(row_of(page, "n2")).to_contain_text("paxos")
@@ -83,7 +88,9 @@ def test_faults_under_load(page: Page, check_access: Callable[[], None]) -> None
 
 
 @pytest.mark.parametrize("name", STORIES)
-def test_story(page: Page, url: str, name: str, check_access: Callable[[], None]) -> None:
+def test_every_playground_story_plays_all_steps_to_completion(
+    page: Page, url: str, name: str, check_access: Callable[[], None]
+) -> None:
     page.goto(f"{url}#stories")
     click(page, f"Begin: {STORIES[name].title}")
     try:
@@ -108,8 +115,8 @@ def test_story(page: Page, url: str, name: str, check_access: Callable[[], None]
         see(page, "1 of 1 nodes up")
 
 
-def test_a_split_vote_with_a_follower_that_is_behind(page: Page, url: str) -> None:
-    """Such a follower can't become a candidate, and slow links keep it behind."""
+def test_split_vote_story_completes_with_lagging_follower(page: Page, url: str) -> None:
+    """A lagging follower can't become a candidate, and slow links stop it from catching up."""
     page.goto(f"{url}#stories")
     click(page, f"Begin: {STORIES['split_vote'].title}")
     try:
@@ -125,7 +132,9 @@ def test_a_split_vote_with_a_follower_that_is_behind(page: Page, url: str) -> No
         see(page, "1 of 1 nodes up")
 
 
-def test_traces(page: Page, url: str, tmp_path: Path, check_access: Callable[[], None]) -> None:
+def test_trace_viewer_plays_recorded_traces_and_rejects_other_files(
+    page: Page, url: str, tmp_path: Path, check_access: Callable[[], None]
+) -> None:
     page.goto(f"{url}#traces")
     page.get_by_role("combobox", name="Trace").select_option(index=1)
     play(page)
@@ -145,10 +154,8 @@ def test_traces(page: Page, url: str, tmp_path: Path, check_access: Callable[[],
     see(page, "The end.")
 
 
-def test_other_sites(page: Page, url: str) -> None:
-    """They can link to the page, but neither frame it nor use it. For a browser, localhost is another
-    site.
-    """
+def test_other_sites_can_link_to_dashboard_but_not_frame_or_post(page: Page, url: str) -> None:
+    """Browsers treat localhost and 127.0.0.1 as different sites."""
     node = page.request.get(url.replace("ui", "playground/state")).json()["nodes"][0]["url"]
     for headers in (
         {"Origin": "http://localhost:1"},

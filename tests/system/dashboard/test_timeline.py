@@ -1,4 +1,4 @@
-"""The timeline's order and timestamps, with scripted responses and a scripted browser clock."""
+"""Tests for the order and timestamps of timeline events, with scripted responses and a fake browser clock."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def respond(
     skew_ms: int | None = 0,
     first_number: int = 0,
 ) -> list[str]:
-    """Answer a poll that was sent at second 10, and return the timeline's lines, oldest first.
+    """Respond to a poll that was sent at second 10, and return the timeline's lines, oldest first.
 
     An event is (true time in ms, kind, term, peer). With ``skew_ms=None``, the node sends no wall times.
     """
@@ -72,7 +72,7 @@ def respond(
     return list(page.evaluate("(args) => respond(args)", [report, START_MS + 10_000 + delay_ms]))
 
 
-def test_merged_line_stays_before_the_election_it_caused(page: Page) -> None:
+def test_merged_link_down_events_stay_before_resulting_election(page: Page) -> None:
     respond(page, "n2", (1000, "link_down", 0, "n1"), (1010, "elected", 2, "n2"))
     assert respond(page, "n3", (1020, "link_down", 0, "n1")) == [
         "01.000 n2, n3 lost the link to n1",
@@ -81,14 +81,14 @@ def test_merged_line_stays_before_the_election_it_caused(page: Page) -> None:
 
 
 @pytest.mark.parametrize("skew_ms", [0, None])
-def test_displayed_timestamp_never_changes(page: Page, skew_ms: int | None) -> None:
+def test_displayed_timestamp_is_unchanged_by_later_polls(page: Page, skew_ms: int | None) -> None:
     event = (1500, "link_down", 0, "n1")
     [line] = respond(page, "n2", event, delay_ms=300, skew_ms=skew_ms)
     assert respond(page, "n2", event, skew_ms=skew_ms) == [line]
     assert respond(page, "n3", (1400, "link_down", 0, "n1"), skew_ms=skew_ms)[-1] == line
 
 
-def test_agreeing_clocks_are_used_and_a_skewed_clock_is_corrected(page: Page) -> None:
+def test_timestamps_follow_agreeing_node_clocks_and_correct_skewed_clock(page: Page) -> None:
     respond(page, "n1", (1000, "stepped_down", 1, None), skew_ms=3000)
     respond(page, "n3", (1020, "follows", 2, "n2"), skew_ms=-20_000)
     assert respond(page, "n2", (1010, "elected", 2, "n2"), delay_ms=300, skew_ms=3000) == [
@@ -98,7 +98,7 @@ def test_agreeing_clocks_are_used_and_a_skewed_clock_is_corrected(page: Page) ->
     ]
 
 
-def test_causes_come_first_despite_imprecise_times(page: Page) -> None:
+def test_election_events_are_in_causal_order_despite_imprecise_times(page: Page) -> None:
     respond(page, "n3", (1030, "follows", 2, "n2"), skew_ms=None)
     respond(page, "n2", (1010, "candidate", 2, None), (1020, "elected", 2, "n2"), delay_ms=100, skew_ms=None)
     lines = respond(page, "n1", (1000, "transfer", 1, "n2"), delay_ms=300, skew_ms=None)
@@ -110,7 +110,7 @@ def test_causes_come_first_despite_imprecise_times(page: Page) -> None:
     ]
 
 
-def test_missed_event_is_inserted_before_later_events_of_its_node(page: Page) -> None:
+def test_missed_event_is_inserted_before_later_events_of_same_node(page: Page) -> None:
     election = (6000, "elected", 2, "n2")
     respond(page, "n2", election, first_number=2)
     assert respond(page, "n2", (1000, "link_down", 0, "n1"), (4000, "candidate", 2, None), election) == [

@@ -1,4 +1,4 @@
-"""The watch guide's ``EventSource`` example, in a real browser with scripted responses."""
+"""Test for the watch guide's ``EventSource`` example, in a real browser with scripted responses."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def put_events(*event_ids: str) -> str:
     return "".join(f'id: {event_id}\nevent: put\ndata: {{"key":"{event_id}"}}\n\n' for event_id in event_ids)
 
 
-def test_example_resumes_after_503_and_stops_after_410(page: Page) -> None:
+def test_event_source_example_resumes_after_503_and_stops_after_410(page: Page) -> None:
     responses = [
         (200, put_events("7", "8.1")),  # The stream breaks within revision 8.
         (503, ""),

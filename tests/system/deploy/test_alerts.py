@@ -1,7 +1,7 @@
-"""The alert rules for Prometheus: ``deploy/alerts.yml``.
+"""Tests for the Prometheus alert rules in ``deploy/alerts.yml``.
 
-The rules about availability and errors get scrapes of real nodes, and the others the series of
-``alerts_test.yml``. ``tests/unit/api/test_metrics.py`` checks the names of their metrics.
+Availability and error rules are evaluated against scrapes of real nodes, and the rest against the series in
+``alerts_test.yml``. ``tests/unit/api/test_metrics.py`` checks the metric names.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ CASES = Path(__file__).with_name("alerts_test.yml")
 NO_QUORUM = {"RaftkvNoQuorum": 1}
 ETCD_KEY = {"key": "aw=="}
 
-# With these timeouts, a busy machine causes no series of elections.
+# These timeouts prevent repeated elections on a busy machine.
 CALM = ("--election-timeout-min", "1s", "--election-timeout-max", "1500ms")
 
 
@@ -54,7 +54,7 @@ def secured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def monitoring_user(cluster: Cluster) -> dict[str, str]:
-    """Create the user that the documentation advises, and return the headers with its token."""
+    """Create the documented monitoring user, and return headers with its token."""
     node = await cluster.leader()
     await cluster.request("PUT", node, "/v1/roles/monitoring", json={"permissions": []})
     await cluster.request("PUT", node, "/v1/users/prometheus", json={"roles": ["monitoring"]})
@@ -87,7 +87,7 @@ async def until_connected(cluster: Cluster) -> None:
 
 
 async def use_both_apis(cluster: Cluster, node: Node) -> None:
-    """Send requests that succeed, and some that fail through the client's fault."""
+    """Send successful requests, and requests that fail with client errors, to the REST and etcd APIs."""
     assert (await cluster.put(node, "k", "v")).status < 300
     assert (await cluster.get(node, "missing")).status == 404
     assert (await cluster.request("POST", node, "/v3/kv/range", json=ETCD_KEY)).status == 200
@@ -114,7 +114,7 @@ async def running_with_bugs(
         await until_connected(cluster)
         yield cluster
 
-        # The harness accepts no traceback in a log.
+        # The harness fails on any traceback in a log.
         for node in cluster.nodes:
             node.kill()
             node.log_path.write_text(re.sub(r".*planted bug.*\n", "", node.log_path.read_text()))
@@ -142,13 +142,15 @@ def backup_with_bugs(directory: Path, node: Node) -> Iterator[Backup]:
             process.kill()
 
 
-def test_the_other_alerts_are_raised_by_their_problems() -> None:
-    done = subprocess.run(["promtool", "test", "rules", CASES], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+def test_alert_rules_pass_promtool_unit_tests() -> None:
+    result = subprocess.run(["promtool", "test", "rules", CASES], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
-async def test_a_rolling_restart_raises_nothing_but_many_elections_do(tmp_path: Path) -> None:
-    """In this restart, each of five nodes is the leader when its turn comes."""
+async def test_leader_changes_alert_fires_on_frequent_elections_but_not_rolling_restart(
+    tmp_path: Path,
+) -> None:
+    """Worst case: each of the five nodes is the leader just before its restart."""
     async with running(tmp_path, 5, options=CALM) as cluster:
         prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), await monitoring_user(cluster))
         await transfer_leadership(cluster, cluster.nodes[0])
@@ -177,9 +179,7 @@ async def test_a_rolling_restart_raises_nothing_but_many_elections_do(tmp_path: 
 
 
 @pytest.mark.parametrize("job", ["raftkv", "another-name"])
-async def test_the_critical_alert_lasts_from_the_loss_of_the_quorum_to_its_return(
-    tmp_path: Path, job: str
-) -> None:
+async def test_no_quorum_alert_fires_from_quorum_loss_until_recovery(tmp_path: Path, job: str) -> None:
     async with running(tmp_path, options=CALM) as cluster:
         last, *others = cluster.nodes
         user = await monitoring_user(cluster)
@@ -195,15 +195,15 @@ async def test_the_critical_alert_lasts_from_the_loss_of_the_quorum_to_its_retur
         await until_reported([last], "raftkv_has_leader", 0)
         await prometheus.scrape()
         prometheus.hold(minutes=10)
-        alone = {"RaftkvNodeDown": 2, "RaftkvNodeWithoutLeader": 1, "RaftkvPeerDisconnected": 2}
-        prometheus.expect(critical=NO_QUORUM, warning=alone)
+        warnings = {"RaftkvNodeDown": 2, "RaftkvNodeWithoutLeader": 1, "RaftkvPeerDisconnected": 2}
+        prometheus.expect(critical=NO_QUORUM, warning=warnings)
 
         last.kill()
         await prometheus.scrape()
         prometheus.hold(minutes=12 * 60)
         prometheus.expect(critical=NO_QUORUM, warning={"RaftkvNodeDown": 3})
 
-        # The only node that runs can't check the token of Prometheus.
+        # Without a quorum, the restarted node can't verify Prometheus's token.
         last.start()
         await cluster.until_serving(last)
         assert (await cluster.request("GET", last, "/metrics", headers=user)).status == 503
@@ -220,7 +220,7 @@ async def test_the_critical_alert_lasts_from_the_loss_of_the_quorum_to_its_retur
     prometheus.check(tmp_path)
 
 
-async def test_nodes_that_never_respond_or_are_no_longer_discovered(tmp_path: Path) -> None:
+async def test_no_quorum_alert_fires_when_targets_never_respond_or_disappear(tmp_path: Path) -> None:
     async with running(tmp_path, start=False) as cluster:
         prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), interval_s=300)
         await prometheus.scrape()
@@ -234,7 +234,9 @@ async def test_nodes_that_never_respond_or_are_no_longer_discovered(tmp_path: Pa
 
 
 @pytest.mark.parametrize("jobs", [("raftkv", "raftkv"), ("east", "west")], ids=["one job", "two jobs"])
-async def test_a_healthy_group_hides_no_outage_of_another(tmp_path: Path, jobs: tuple[str, str]) -> None:
+async def test_no_quorum_alert_fires_for_failed_group_despite_healthy_group(
+    tmp_path: Path, jobs: tuple[str, str]
+) -> None:
     for name in ("g1", "g2"):
         (tmp_path / name).mkdir()
     async with running(tmp_path / "g1", 1) as home, running(tmp_path / "g2", 2, options=CALM) as other:
@@ -255,10 +257,10 @@ async def test_a_healthy_group_hides_no_outage_of_another(tmp_path: Path, jobs: 
         await until_reported([last], "raftkv_has_leader", 0)
         await prometheus.scrape()
         prometheus.hold(minutes=10)
-        alone = {"RaftkvNodeDown": 1, "RaftkvNodeWithoutLeader": 1, "RaftkvPeerDisconnected": 1}
-        prometheus.expect(critical=NO_QUORUM, warning=alone)
+        warnings = {"RaftkvNodeDown": 1, "RaftkvNodeWithoutLeader": 1, "RaftkvPeerDisconnected": 1}
+        prometheus.expect(critical=NO_QUORUM, warning=warnings)
 
-        # After a day, only the home cluster tells that the group exists.
+        # After a day, only the home cluster's metrics show that the group exists.
         last.kill()
         await prometheus.scrape()
         prometheus.hold(minutes=30 * 60)
@@ -267,7 +269,7 @@ async def test_a_healthy_group_hides_no_outage_of_another(tmp_path: Path, jobs: 
 
 
 @pytest.mark.parametrize("path", ["/v1/txn", "/v3/kv/range"])
-async def test_errors_for_lack_of_a_quorum(tmp_path: Path, path: str) -> None:
+async def test_errors_alert_fires_when_requests_fail_without_quorum(tmp_path: Path, path: str) -> None:
     options = ["--request-timeout", "100ms"]
     async with running(tmp_path, 2, options=options) as cluster:
         lost, node = cluster.nodes
@@ -285,7 +287,7 @@ async def test_errors_for_lack_of_a_quorum(tmp_path: Path, path: str) -> None:
     prometheus.check(tmp_path)
 
 
-async def test_bugs_raise_warnings_but_mistakes_of_clients_do_not(tmp_path: Path) -> None:
+async def test_internal_errors_fire_warning_alerts_but_client_errors_do_not(tmp_path: Path) -> None:
     async with running_with_bugs(tmp_path, 1) as cluster:
         (node,) = cluster.nodes
         prometheus = Prometheus({node: "raftkv"}, await monitoring_user(cluster))
@@ -319,7 +321,7 @@ async def test_bugs_raise_warnings_but_mistakes_of_clients_do_not(tmp_path: Path
         prometheus.check(tmp_path)
 
 
-async def test_a_leader_stays_while_all_disks_hang(tmp_path: Path) -> None:
+async def test_log_stuck_alert_fires_when_all_disks_hang(tmp_path: Path) -> None:
     async with running_with_bugs(tmp_path, 2, [*CALM, "--disk-timeout", "600s"]) as cluster:
         leader = await cluster.leader()
         prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), credentials())
@@ -337,8 +339,8 @@ async def test_a_leader_stays_while_all_disks_hang(tmp_path: Path) -> None:
     prometheus.check(tmp_path)
 
 
-async def test_a_paused_follower(tmp_path: Path) -> None:
-    """It has a leader, and writes nothing to its disk, so no other alert notices it."""
+async def test_node_behind_alert_fires_while_follower_replication_is_paused(tmp_path: Path) -> None:
+    """The follower has a leader and writes nothing to disk, so no other alert fires."""
     switch = tmp_path / "snapshots-hang"
     async with running(tmp_path, options=[*CALM, "--memory-bytes", str(24 << 20)], start=False) as cluster:
         slow, leader, _ = cluster.nodes
@@ -373,7 +375,7 @@ async def test_a_paused_follower(tmp_path: Path) -> None:
     prometheus.check(tmp_path)
 
 
-async def test_an_alarm_of_etcd(tmp_path: Path) -> None:
+async def test_etcd_nospace_alarm_fires_critical_alert(tmp_path: Path) -> None:
     async with running(tmp_path, 1) as cluster:
         (node,) = cluster.nodes
         prometheus = Prometheus({node: "raftkv"}, credentials())
@@ -385,7 +387,7 @@ async def test_an_alarm_of_etcd(tmp_path: Path) -> None:
     prometheus.check(tmp_path)
 
 
-async def test_a_disk_with_too_little_space(tmp_path: Path) -> None:
+async def test_disk_full_alert_fires_when_free_space_is_below_minimum(tmp_path: Path) -> None:
     async with running(tmp_path, 1, options=["--min-free-disk", str(1 << 60)], start=False) as cluster:
         (node,) = cluster.nodes
         node.start()
@@ -398,7 +400,7 @@ async def test_a_disk_with_too_little_space(tmp_path: Path) -> None:
     prometheus.check(tmp_path)
 
 
-async def test_an_archive_that_is_locked_and_later_lost(tmp_path: Path) -> None:
+async def test_locked_archive_and_deleted_archive_fire_distinct_warnings(tmp_path: Path) -> None:
     async with running(tmp_path, 1) as cluster:
         (node,) = cluster.nodes
         path = node.data_dir / "archive.sqlite"
@@ -435,7 +437,7 @@ async def test_an_archive_that_is_locked_and_later_lost(tmp_path: Path) -> None:
     prometheus.check(tmp_path)
 
 
-async def test_a_history_that_outgrows_its_archive(tmp_path: Path) -> None:
+async def test_history_cut_short_alert_fires_when_archive_exceeds_size_limit(tmp_path: Path) -> None:
     async with running(tmp_path, 1, options=["--archive-bytes", str(1 << 20)]) as cluster:
         (node,) = cluster.nodes
         prometheus = Prometheus({node: "raftkv"}, credentials())
@@ -447,37 +449,37 @@ async def test_a_history_that_outgrows_its_archive(tmp_path: Path) -> None:
     prometheus.check(tmp_path)
 
 
-async def test_a_node_whose_data_differs(tmp_path: Path) -> None:
-    """That node exits, so the others must raise the alert."""
+async def test_data_differs_alert_fires_on_peers_of_diverged_node(tmp_path: Path) -> None:
+    """The diverged node exits, so the alert must come from its peers."""
     async with running(tmp_path, options=CALM, start=False) as cluster:
-        *sound, wrong = cluster.nodes
-        wrong.program = (sys.executable, "-m", "tests.support.cluster.corrupted", "poisoned")
+        *healthy, diverged = cluster.nodes
+        diverged.program = (sys.executable, "-m", "tests.support.cluster.corrupted", "poisoned")
         for node in cluster.nodes:
             node.start()
         await until_connected(cluster)
         prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), credentials())
-        await cluster.put(sound[0], "poisoned", "value")
-        await wrong.exit_code()
-        await until_reported(sound, "raftkv_data_differs", 1)
+        await cluster.put(healthy[0], "poisoned", "value")
+        await diverged.exit_code()
+        await until_reported(healthy, "raftkv_data_differs", 1)
         await prometheus.scrape()
     prometheus.expect(critical={"RaftkvDataDiffers": 2})
     prometheus.check(tmp_path)
 
 
-async def test_a_repair_that_waits_for_the_other_nodes(tmp_path: Path) -> None:
+async def test_repair_incomplete_alert_fires_until_peers_of_corrupt_node_return(tmp_path: Path) -> None:
     async with running(tmp_path, options=CALM) as cluster:
-        damaged, *others = cluster.nodes
-        prometheus = Prometheus({damaged: "raftkv"}, credentials())
+        corrupt, *others = cluster.nodes
+        prometheus = Prometheus({corrupt: "raftkv"}, credentials())
         for value in ("to be damaged", "intact"):
-            assert (await cluster.put(damaged, "k", value)).status < 300
+            assert (await cluster.put(corrupt, "k", value)).status < 300
         for node in cluster.nodes:
             await cluster.caught_up(node)
         await cluster.until(lambda: all(node.starts_registered() for node in cluster.nodes), "all starts")
         for node in cluster.nodes:
             node.kill()
-        damage_log(damaged, b"to be damaged")
-        damaged.start()
-        await until_reported([damaged], "raftkv_repairing", 1)
+        damage_log(corrupt, b"to be damaged")
+        corrupt.start()
+        await until_reported([corrupt], "raftkv_repairing", 1)
         await prometheus.scrape()
         prometheus.hold(minutes=11)
         warnings = {"RaftkvDamageFound": 1, "RaftkvNodeWithoutLeader": 1, "RaftkvPeerDisconnected": 2}
@@ -486,15 +488,15 @@ async def test_a_repair_that_waits_for_the_other_nodes(tmp_path: Path) -> None:
         for node in others:
             node.start()
         await until_connected(cluster)
-        await until_reported([damaged], "raftkv_repairing", 0)
-        await until_reported([damaged], "raftkv_damaged_files", 0)
-        await until_reported([damaged], "raftkv_has_leader", 1)
+        await until_reported([corrupt], "raftkv_repairing", 0)
+        await until_reported([corrupt], "raftkv_damaged_files", 0)
+        await until_reported([corrupt], "raftkv_has_leader", 1)
         await prometheus.scrape()
         prometheus.expect(warning={"RaftkvDamageFound": 1})
     prometheus.check(tmp_path)
 
 
-async def test_a_damaged_file_that_is_not_replaced(tmp_path: Path) -> None:
+async def test_repair_incomplete_alert_fires_until_corrupt_file_is_replaced(tmp_path: Path) -> None:
     switch = tmp_path / "snapshots-hang"
     options = ["--scrub-interval", "100ms", "--disk-timeout", "600s"]
     async with running_with_bugs(tmp_path, 1, options) as cluster:
@@ -515,7 +517,7 @@ async def test_a_damaged_file_that_is_not_replaced(tmp_path: Path) -> None:
     prometheus.check(tmp_path)
 
 
-async def test_a_backup_that_loses_objects_runs_out_of_space_lags_and_stops(tmp_path: Path) -> None:
+async def test_backup_alerts_fire_on_lost_files_full_destination_lag_and_downtime(tmp_path: Path) -> None:
     async with running(tmp_path, 1) as cluster:
         (node,) = cluster.nodes
         with backup_with_bugs(tmp_path, node) as backup:
@@ -534,8 +536,8 @@ async def test_a_backup_that_loses_objects_runs_out_of_space_lags_and_stops(tmp_
             prometheus.hold(minutes=20)
             prometheus.expect_none_so_far()
 
-            for each in (tmp_path / "backup").glob("*.snap"):
-                each.unlink()
+            for snapshot in (tmp_path / "backup").glob("*.snap"):
+                snapshot.unlink()
             await until_positive(backup, "raftkv_backup_losses_total")
             await prometheus.scrape()
             prometheus.expect(warning={"RaftkvBackupDamaged": 1})
@@ -564,7 +566,7 @@ async def test_a_backup_that_loses_objects_runs_out_of_space_lags_and_stops(tmp_
     prometheus.check(tmp_path)
 
 
-async def test_late_and_failed_runs_raise_alerts_without_a_scheduler(tmp_path: Path) -> None:
+async def test_late_and_failed_schedule_alerts_fire_without_running_scheduler(tmp_path: Path) -> None:
     async def fail(_: object) -> None:
         scheduler.stop()
         raise ConnectionError("the mail server is down")

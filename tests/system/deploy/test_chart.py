@@ -1,4 +1,4 @@
-"""The Helm chart, linted and rendered. ``tools/e2e/chart.py`` runs it on a real cluster."""
+"""Tests that lint and render the Helm chart. ``tools/e2e/chart.py`` runs it on a real cluster."""
 
 from __future__ import annotations
 
@@ -42,10 +42,12 @@ def helm(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
 @cache
 def rendered(values: str) -> dict[str, Any]:
     """The objects of the release "kv" in the namespace "shop", by kind and name."""
-    done = helm("template", "kv", CHART, "--namespace", "shop", "--set", values)
-    assert done.returncode == 0, done.stderr
+    result = helm("template", "kv", CHART, "--namespace", "shop", "--set", values)
+    assert result.returncode == 0, result.stderr
     return {
-        f"{each['kind']} {each['metadata']['name']}": each for each in yaml.safe_load_all(done.stdout) if each
+        f"{manifest['kind']} {manifest['metadata']['name']}": manifest
+        for manifest in yaml.safe_load_all(result.stdout)
+        if manifest
     }
 
 
@@ -54,7 +56,7 @@ def pod(values: str, name: str = "StatefulSet kv") -> Any:
 
 
 @pytest.mark.parametrize("values", [DEFAULTS, EVERYTHING], ids=["defaults", "everything"])
-def test_the_chart_follows_the_schemas(values: str) -> None:
+def test_chart_passes_helm_lint_and_matches_kubernetes_schemas(values: str) -> None:
     linted = helm("lint", "--strict", CHART, "--set", values)
     assert linted.returncode == 0, linted.stdout + linted.stderr
     for document in rendered(values).values():
@@ -63,7 +65,7 @@ def test_the_chart_follows_the_schemas(values: str) -> None:
                 kubernetes_validate.validate(document, version, strict=True)
 
 
-def test_the_chart_has_the_version_of_raftkv() -> None:
+def test_chart_app_version_matches_package_version() -> None:
     assert __version__.startswith(yaml.safe_load(read("deploy/chart/Chart.yaml"))["appVersion"])
 
 
@@ -78,38 +80,39 @@ def test_the_chart_has_the_version_of_raftkv() -> None:
         ("restore.from=/data/monday.snap,restore.at=2026-12-27T09:00:00Z", "Add --set restore.at="),
     ],
 )
-def test_wrong_values_are_rejected(values: str, message: str) -> None:
-    done = helm("template", CHART, "--set", values)
-    assert done.returncode
-    assert message in done.stderr
+def test_helm_template_rejects_invalid_values(values: str, message: str) -> None:
+    result = helm("template", CHART, "--set", values)
+    assert result.returncode
+    assert message in result.stderr
 
 
-def test_only_members_are_selected_as_members() -> None:
-    found = rendered(EVERYTHING)
+def test_member_selectors_exclude_backup_and_hook_pods() -> None:
+    manifests = rendered(EVERYTHING)
     labels = pod(EVERYTHING)["metadata"]["labels"]
-    peers = found[f"Service {found['StatefulSet kv']['spec']['serviceName']}"]
+    peers = manifests[f"Service {manifests['StatefulSet kv']['spec']['serviceName']}"]
     assert (peers["spec"]["clusterIP"], peers["spec"]["publishNotReadyAddresses"]) == ("None", True)
-    assert found["Service kv"]["spec"]["selector"] == peers["spec"]["selector"] == labels
-    assert found["PodDisruptionBudget kv"]["spec"]["selector"]["matchLabels"] == labels
+    assert manifests["Service kv"]["spec"]["selector"] == peers["spec"]["selector"] == labels
+    assert manifests["PodDisruptionBudget kv"]["spec"]["selector"]["matchLabels"] == labels
     for other in ("Deployment kv-backup", "Job kv-prepare"):
         assert not labels.items() <= pod(EVERYTHING, other)["metadata"]["labels"].items()
 
 
-def test_raftkv_understands_the_environment_of_a_member(monkeypatch: pytest.MonkeyPatch) -> None:
-    given: dict[str, Any] = {}
-    monkeypatch.setattr(serve, "_run_node", lambda options, _: given.update(options))
+def test_member_pod_environment_parses_into_expected_serve_options(monkeypatch: pytest.MonkeyPatch) -> None:
+    parsed: dict[str, Any] = {}
+    monkeypatch.setattr(serve, "_run_node", lambda options, _: parsed.update(options))
     (container,) = pod(EVERYTHING)["spec"]["containers"]
     env = {
-        each["name"]: each.get("value", "kv-1").replace("$(RAFTKV_ID)", "kv-1") for each in container["env"]
+        variable["name"]: variable.get("value", "kv-1").replace("$(RAFTKV_ID)", "kv-1")
+        for variable in container["env"]
     }
     env |= rendered(EVERYTHING)["ConfigMap kv-members"]["data"]
     result = CliRunner().invoke(main, container["args"], env=env)
     assert result.exit_code == 0, result.output
-    assert given["cluster"] == ",".join(f"kv-{n}=kv-{n}.kv-peers.shop.svc:9000" for n in range(5))
-    assert (given["node_id"], given["advertise_peer"]) == ("kv-1", "kv-1.kv-peers.shop.svc:9000")
-    assert (given["join"], given["add_self"]) == (("https://kv.shop.svc:8000",), True)
-    assert (given["restore_from"], given["restore_at"]) == ("s3://b/old", "2026-12-27T09:00:00Z")
-    assert (given["quota_bytes"], given["client_cert_auth"]) == (1 << 30, True)
+    assert parsed["cluster"] == ",".join(f"kv-{n}=kv-{n}.kv-peers.shop.svc:9000" for n in range(5))
+    assert (parsed["node_id"], parsed["advertise_peer"]) == ("kv-1", "kv-1.kv-peers.shop.svc:9000")
+    assert (parsed["join"], parsed["add_self"]) == (("https://kv.shop.svc:8000",), True)
+    assert (parsed["restore_from"], parsed["restore_at"]) == ("s3://b/old", "2026-12-27T09:00:00Z")
+    assert (parsed["quota_bytes"], parsed["client_cert_auth"]) == (1 << 30, True)
 
 
 @pytest.mark.parametrize(
@@ -123,66 +126,67 @@ def test_raftkv_understands_the_environment_of_a_member(monkeypatch: pytest.Monk
     ],
     ids=["defaults", "scale", "rollback", "restore", "verify"],
 )
-def test_raftkv_understands_the_hooks(
+def test_hook_job_arguments_parse_into_expected_cli_options(
     values: str, job: str, expected: dict[str, object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (container,) = pod(values, f"Job kv-{job}")["spec"]["containers"]
     group = main.get_command(click.Context(main), "kubernetes")
     assert isinstance(group, click.Group)
-    given: dict[str, object] = {}
-    monkeypatch.setattr(group.commands[container["args"][1]], "callback", given.update)
-    env = {each["name"]: each["value"] for each in container["env"]}
+    parsed: dict[str, object] = {}
+    monkeypatch.setattr(group.commands[container["args"][1]], "callback", parsed.update)
+    env = {variable["name"]: variable["value"] for variable in container["env"]}
     result = CliRunner().invoke(main, container["args"], env=env)
     assert result.exit_code == 0, result.output
-    assert expected.items() <= given.items()
+    assert expected.items() <= parsed.items()
 
 
-def test_only_backups_in_s3_are_verified_by_a_job() -> None:
+def test_verify_job_is_rendered_only_for_restore_from_s3() -> None:
     assert pod(EVERYTHING, "Job kv-verify")["spec"]["serviceAccountName"] == "s3"
     assert "Job kv-verify" not in rendered(DEFAULTS)
     assert "Job kv-verify" not in rendered("restore.from=/data/monday.snap")
 
 
-def test_scaling_restarts_no_pod() -> None:
+def test_changing_member_count_leaves_pod_template_unchanged() -> None:
     assert pod("members=5") == pod(DEFAULTS)
 
 
-def test_backup_pod_is_replaced_only_by_working_backup() -> None:
+def test_backup_deployment_keeps_old_pod_until_new_pod_is_ready() -> None:
     (container,) = pod(EVERYTHING, "Deployment kv-backup")["spec"]["containers"]
     assert container["readinessProbe"]["httpGet"] == {"path": "/readyz", "port": "metrics"}
     strategy = rendered(EVERYTHING)["Deployment kv-backup"]["spec"]["strategy"]
     assert strategy["rollingUpdate"]["maxUnavailable"] == 0
 
 
-def test_a_drain_can_evict_the_pods() -> None:
+def test_member_and_backup_pods_have_no_emptydir_volumes() -> None:
+    """An emptyDir volume would block ``kubectl drain``."""
     for name in ("StatefulSet kv", "Deployment kv-backup"):
         assert not any("emptyDir" in volume for volume in pod(EVERYTHING, name)["spec"]["volumes"])
 
 
-def test_members_are_spread_over_zones_on_request() -> None:
+def test_members_are_spread_across_zones_only_when_enabled() -> None:
     def spread(values: str) -> list[str]:
-        return [each["topologyKey"] for each in pod(values)["spec"]["topologySpreadConstraints"]]
+        return [constraint["topologyKey"] for constraint in pod(values)["spec"]["topologySpreadConstraints"]]
 
     assert spread(DEFAULTS) == ["kubernetes.io/hostname"]
     assert spread(EVERYTHING) == ["kubernetes.io/hostname", "topology.kubernetes.io/zone"]
 
 
-def test_the_certificate_has_all_names() -> None:
+def test_certificate_covers_service_peer_and_custom_host_names() -> None:
     certificate = rendered(EVERYTHING)["Certificate kv"]["spec"]
     assert (certificate["secretName"], certificate["uris"]) == ("kv-tls", ["urn:raftkv:node"])
     names = {"kv", "kv.shop.svc.cluster.local", "*.kv-peers.shop.svc", "kv.example.com", "localhost"}
     assert names <= set(certificate["dnsNames"])
 
 
-def test_the_alerts_use_the_jobs_that_are_scraped() -> None:
-    found = rendered(EVERYTHING)
+def test_alert_rules_use_job_labels_set_by_service_monitors() -> None:
+    manifests = rendered(EVERYTHING)
     jobs = set()
     for monitor, service in (("kv", "kv-peers"), ("kv-backup", "kv-backup")):
-        spec = found[f"ServiceMonitor {monitor}"]["spec"]
-        target = found[f"Service {service}"]
+        spec = manifests[f"ServiceMonitor {monitor}"]["spec"]
+        target = manifests[f"Service {service}"]
         assert spec["selector"]["matchLabels"] == target["metadata"]["labels"]
         assert spec["endpoints"][0]["port"] in [port["name"] for port in target["spec"]["ports"]]
         jobs.add(spec["endpoints"][0]["relabelings"][0]["replacement"])
-    rules = found["PrometheusRule kv"]["spec"]["groups"][0]["rules"]
+    rules = manifests["PrometheusRule kv"]["spec"]["groups"][0]["rules"]
     assert len(rules) == len(yaml.safe_load(read("deploy/alerts.yml"))["groups"][0]["rules"])
     assert {job for rule in rules for job in re.findall('job="(.*?)"', rule["expr"])} == jobs

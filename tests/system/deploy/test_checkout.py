@@ -1,4 +1,4 @@
-"""A checkout behaves the same on Windows and macOS as on Linux."""
+"""Tests that a Git checkout behaves the same on Windows and macOS as on Linux."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[3]
 
 
 @pytest.mark.skipif(shutil.which("git") is None, reason="git isn't installed")
-def test_autocrlf_changes_no_line_endings(tmp_path: Path) -> None:
+def test_checkout_with_autocrlf_preserves_line_endings(tmp_path: Path) -> None:
     files = {"requirements.lock": b"a\n", "scripts/cluster": b"a\n", "tests/releases/sample": b"a\r\n"}
     shutil.copy(ROOT / ".gitattributes", tmp_path)
     for name, content in files.items():
@@ -24,5 +24,5 @@ def test_autocrlf_changes_no_line_endings(tmp_path: Path) -> None:
     assert {name: (tmp_path / "clone" / name).read_bytes() for name in files} == files
 
 
-def test_mypy_ignores_host_platform() -> None:
+def test_mypy_platform_is_pinned_to_linux() -> None:
     assert tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["mypy"]["platform"] == "linux"

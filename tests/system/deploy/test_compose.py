@@ -1,4 +1,4 @@
-"""docker-compose.sharded.yml, without containers: each service runs in a network namespace."""
+"""Tests for docker-compose.sharded.yml, with each service in a network namespace instead of a container."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ ROOT = Path(__file__).parents[3]
 
 
 def image_environment() -> dict[str, str]:
-    """What the Dockerfile sets for raftkv."""
+    """Return the RAFTKV_* variables that the Dockerfile sets."""
     return dict(re.findall(r"(RAFTKV_\w+)=(\S+)", (ROOT / "Dockerfile").read_text(encoding="utf-8")))
 
 
 @pytest.mark.deep
-def test_two_groups_become_one_store(tmp_path: Path) -> None:
+def test_sharded_compose_file_serves_same_keys_through_both_groups(tmp_path: Path) -> None:
     if why := why_no_namespaces():
         pytest.skip(why)
     text = (ROOT / "docker-compose.sharded.yml").read_text(encoding="utf-8")

@@ -1,4 +1,4 @@
-"""The real Prometheus finds and scrapes services, with the configuration in docs/guide/leases.md."""
+"""Tests for service discovery by a real Prometheus, configured as in docs/guide/leases.md."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def configuration(node_url: str) -> str:
 
 
 def active_targets(address: str) -> list[dict[str, Any]]:
-    """What Prometheus scrapes. The list is empty while it starts."""
+    """Return the targets that Prometheus scrapes, or an empty list during its startup."""
     try:
         with urlopen(f"http://{address}/api/v1/targets", timeout=DEADLINE_S) as response:
             return list(json.load(response)["data"]["activeTargets"])
@@ -54,7 +54,7 @@ def active_targets(address: str) -> list[dict[str, Any]]:
         return []
 
 
-def test_prometheus_follows_a_service_of_a_secured_cluster(tmp_path: Path, stack: ExitStack) -> None:
+def test_prometheus_scrapes_registered_service_until_deregistration(tmp_path: Path, stack: ExitStack) -> None:
     metrics, address = (f"127.0.0.1:{port}" for port in reserve_ports(2))
     (tmp_path / "root.token").write_text(ROOT_TOKEN)
     options = ("--root-token-file", str(tmp_path / "root.token"), "--metrics-listen", metrics)
@@ -78,7 +78,8 @@ def test_prometheus_follows_a_service_of_a_secured_cluster(tmp_path: Path, stack
         stack.enter_context(process)
         stack.callback(process.kill)
         (target,) = block_until(
-            lambda: [each for each in active_targets(address) if each["health"] == "up"], "a scrape"
+            lambda: [candidate for candidate in active_targets(address) if candidate["health"] == "up"],
+            "a scrape",
         )
     labels = {"job": "web", "instance": metrics, "service": "web", "zone": "a", "rack_row": "7"}
     assert target["labels"] == labels

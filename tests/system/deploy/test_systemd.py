@@ -1,4 +1,4 @@
-"""systemd accepts the units in ``deploy/``, finds them hardened, and receives notifications."""
+"""Tests for the systemd units in ``deploy/`` and for readiness notifications."""
 
 from __future__ import annotations
 
@@ -22,22 +22,22 @@ needs_systemd = pytest.mark.skipif(
 
 
 def analyze(*arguments: str | Path) -> str:
-    """The output. Fails if ``systemd-analyze`` finds a fault."""
+    """Run ``systemd-analyze``, assert that it succeeds, and return its output."""
     command = ["systemd-analyze", "--no-pager", *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout + done.stderr
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout + result.stderr
 
 
 @needs_systemd
 @each_unit
-def test_the_unit_is_hardened(name: str) -> None:
+def test_unit_security_exposure_score_is_within_threshold(name: str) -> None:
     analyze("security", "--offline=yes", f"--threshold={MAX_EXPOSURE * 10:.0f}", ROOT / "deploy" / name)
 
 
 @needs_systemd
 @each_unit
-def test_systemd_knows_all_settings(name: str, tmp_path: Path) -> None:
+def test_unit_passes_systemd_analyze_verify_without_warnings(name: str, tmp_path: Path) -> None:
     unit = tmp_path / name
     unit.write_text((ROOT / "deploy" / name).read_text().replace("/opt/raftkv/bin/raftkv", "/bin/true"))
     assert name not in analyze("verify", unit)
@@ -45,7 +45,7 @@ def test_systemd_knows_all_settings(name: str, tmp_path: Path) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="abstract sockets need Linux")
 @pytest.mark.parametrize("is_abstract", [False, True])
-def test_notification_reaches_socket(
+def test_notify_sends_message_to_path_or_abstract_socket(
     is_abstract: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)  # the absolute path may be too long for a socket

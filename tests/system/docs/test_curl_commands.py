@@ -1,4 +1,4 @@
-"""Run the curl commands in pages for users: the API must understand them."""
+"""Tests that the curl commands in the user guides are valid API requests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from tests.support.pages import blocks, read
 
 MISUNDERSTOOD = ("bad_request", "not_found", "method_not_allowed", "unsupported_media_type")
-# Streams and long polls never end by themselves, so curl gives them up, and exits with 28.
+# Streams and long polls stay open, so curl times out and exits with 28.
 CURL = r"""
 set -e
 curl() {
@@ -27,8 +27,8 @@ pytestmark = [
 
 
 @pytest.mark.parametrize("page", ["consistency", "leases", "transactions", "watch"])
-def test_curl_commands(page: str, raftkv_endpoints: str) -> None:
-    """Responses depend on earlier ones, such as a lease's id, so any answer of the store will do."""
+def test_curl_commands_in_guides_are_valid_api_requests(page: str, raftkv_endpoints: str) -> None:
+    """Other errors are allowed, because some commands depend on earlier responses, such as a lease ID."""
     text = read(f"docs/guide/{page}.md")
     for number, url in enumerate(raftkv_endpoints.split(","), 1):
         text = text.replace(f"http://127.0.0.1:800{number}", url)

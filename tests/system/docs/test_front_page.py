@@ -1,4 +1,4 @@
-"""Paste the README, and the steps of the guides that continue it, into one shell, with other ports.
+"""Tests that run the README's commands, and the guides that build on them, in one shell on free ports.
 
 ``e2e docker`` runs the README's commands for Docker.
 """
@@ -51,13 +51,15 @@ class Checkout:
         self.environment |= {
             "PYTHONPATH": str(ROOT),
             "PYTHONUNBUFFERED": "1",
-            "PATH": os.pathsep.join(each for each in os.get_exec_path() if not Path(each, "raftkv").exists()),
+            "PATH": os.pathsep.join(
+                entry for entry in os.get_exec_path() if not Path(entry, "raftkv").exists()
+            ),
             "RAFTKV_ENDPOINTS": ",".join(f"http://127.0.0.1:{port}" for port in ports[:3]),
         }
 
     def start(self, *commands: str) -> subprocess.Popen[bytes]:
         """Start a shell that runs blocks of commands, and exits if one of them fails."""
-        script = re.sub(r"\b8[01]0[123]\b", lambda found: self.ports[found[0]], "".join(commands))
+        script = re.sub(r"\b8[01]0[123]\b", lambda match: self.ports[match[0]], "".join(commands))
         with (self.directory / "shell.log").open("w") as log:
             shell = subprocess.Popen(
                 ["bash", "-ec", script],
@@ -96,7 +98,7 @@ def checkout_in(directory: Path) -> Iterator[Checkout]:
         block_until(lambda: log.read_text().count("stopped; ") == log.read_text().count("Dashboard: "))
 
 
-def test_the_commands_work_in_order_in_one_shell(tmp_path: Path) -> None:
+def test_readme_commands_succeed_in_order_in_single_shell(tmp_path: Path) -> None:
     (program,) = blocks(README, "python")
     (tmp_path / "hello.py").write_text(program.replace("Client()", f"Client(timeout={DEADLINE_S})"))
     steps = re.findall(r"```sh\n(.*?)```|`(python \S+)`", README, re.DOTALL)
@@ -119,7 +121,7 @@ def test_the_commands_work_in_order_in_one_shell(tmp_path: Path) -> None:
     assert not list(tmp_path.glob("data/*/*.pid"))
 
 
-def test_a_second_cluster_starts_from_a_backup(tmp_path: Path) -> None:
+def test_documented_restore_drill_recovers_quick_start_key(tmp_path: Path) -> None:
     page = read("docs/operations/backups.md")
     steps = blocks(section(page, "Back up") + section(page, "Try a restore"), "sh")
     with checkout_in(tmp_path) as checkout:
@@ -137,12 +139,12 @@ def test_restore_drill_can_be_repeated_with_same_file_name(tmp_path: Path) -> No
             assert key in checkout.paste(ACTIVATE, back_up, drill, "kill $!; wait; rm -rf data/restored\n")
 
 
-def test_the_django_task_uses_the_synced_settings(tmp_path: Path) -> None:
+def test_django_guide_commands_print_documented_log_message(tmp_path: Path) -> None:
     """``e2e versions`` runs this with a Python that has Django 6."""
     pytest.importorskip("django.tasks")
-    (promised,) = re.findall(r"logs `(.*?)`", DJANGO)
+    (expected_message,) = re.findall(r"logs `(.*?)`", DJANGO)
 
     # The packages are installed already.
     _install, *steps = blocks(DJANGO, "sh")
     with checkout_in(tmp_path) as checkout:
-        assert promised in checkout.paste(QUICK_START, ACTIVATE, *steps)
+        assert expected_message in checkout.paste(QUICK_START, ACTIVATE, *steps)

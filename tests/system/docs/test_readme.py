@@ -1,4 +1,4 @@
-"""Run the examples of the getting-started guide as written, with other ports."""
+"""Tests that run the examples in the getting-started guide as written, on free ports."""
 
 from __future__ import annotations
 
@@ -28,14 +28,15 @@ def examples(page: str, language: str) -> str:
 
 
 async def output_of(*command: str) -> str:
-    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
-    assert done.returncode == 0, (command, done.stderr)
-    return done.stdout
+    result = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
+    assert result.returncode == 0, (command, result.stderr)
+    return result.stdout
 
 
 async def follow(page: str, cluster: Cluster) -> list[str]:
-    """The outputs of the page's curl commands, and then of its Python program. Processes stand in for the
-    containers.
+    """Run the page's curl commands and then its Python program, and return their outputs.
+
+    Processes stand in for the containers.
     """
     await cluster.leader()
     urls = [f"http://127.0.0.1:{node.port}" for node in cluster.nodes]
@@ -54,7 +55,7 @@ async def follow(page: str, cluster: Cluster) -> list[str]:
     return [*outputs, await output_of(sys.executable, "-c", program)]
 
 
-async def test_getting_started(tmp_path: Path) -> None:
+async def test_getting_started_examples_produce_expected_output(tmp_path: Path) -> None:
     async with running(tmp_path, options=PATIENT) as cluster:
         outputs = await follow("docs/guide/getting-started.md", cluster)
     put, get, page, conflict, members, second_put, second_get, printed = outputs

@@ -1,4 +1,4 @@
-"""Follow docs/operations/secure-cluster.md on three hosts, which are network namespaces here."""
+"""Tests for docs/operations/secure-cluster.md, with network namespaces as its three hosts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SCP = 'set -e; scp() { for to; do :; done; cp -r "${@:1:$#-1}" "../${to%%:*}/${t
 
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[list[Host]]:
-    """Each has an empty directory named after its address."""
+    """Three hosts, each with an empty directory named after its address."""
     if why := why_no_namespaces():
         pytest.skip(why)
     hosts = [Host(f"h{number}", 8001, 9001, tmp_path) for number in (1, 2, 3)]
@@ -42,7 +42,7 @@ def hosts(tmp_path: Path) -> Iterator[list[Host]]:
 
 
 def start(host: Host, commands: str) -> subprocess.Popen[str]:
-    """Run them on ``host``, where raftkv is installed."""
+    """Start ``commands`` on ``host``, with raftkv on the PATH."""
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     return subprocess.Popen(
         [*host.command_prefix, "bash", "-c", commands],
@@ -60,7 +60,7 @@ def run(host: Host, commands: str) -> str:
 
 
 @pytest.mark.deep
-def test_the_page_leads_to_a_secured_cluster(hosts: list[Host]) -> None:
+def test_documented_commands_start_three_node_tls_cluster(hosts: list[Host]) -> None:
     text = re.sub(r"10\.0\.0\.([123])", lambda match: hosts[int(match[1]) - 1].ip, PAGE)
     install, create, copy, names, serve, use = blocks(text, "sh")
     activate = install.splitlines()[1]
@@ -68,8 +68,8 @@ def test_the_page_leads_to_a_secured_cluster(hosts: list[Host]) -> None:
         run(hosts[0], create)
         run(hosts[0], SCP + copy)
         for number, host in enumerate(hosts, 1):
-            own = names.replace("n1", f"n{number}").replace(hosts[0].ip, host.ip)
-            node = start(host, own + serve)
+            host_variables = names.replace("n1", f"n{number}").replace(hosts[0].ip, host.ip)
+            node = start(host, host_variables + serve)
             stack.callback(node.communicate)
             stack.callback(_stop, node)
         urls = [f"https://{host.ip}:8001" for host in hosts]

@@ -1,4 +1,4 @@
-"""Run the producer and the worker that docs/guide/queues.md writes with curl."""
+"""Tests for the curl-based producer and worker in docs/guide/queues.md."""
 
 from __future__ import annotations
 
@@ -30,21 +30,23 @@ def node(raftkv_endpoints: str) -> str:
 
 
 @contextmanager
-def worker(node: str, folder: Path, command: str) -> Iterator[None]:
-    """Runs the worker for the queue ``mail``. It renews more often, and its lease outlasts a busy machine."""
+def worker(node: str, directory: Path, command: str) -> Iterator[None]:
+    """Run the worker on the ``mail`` queue, with faster renewals and a TTL long enough for a busy machine."""
     (script,) = blocks(SECTION, "bash")
     for printed, used in ((NODE, node), ("sleep 3", "sleep 0.2"), ('"10s"', '"10m"')):
         assert printed in script
         script = script.replace(printed, used)
     arguments = ["bash", "-c", script, "worker.sh", "mail", "sh", "-c", command]
-    with subprocess.Popen(arguments, cwd=folder, start_new_session=True) as process:
+    with subprocess.Popen(arguments, cwd=directory, start_new_session=True) as process:
         try:
             yield
         finally:
             os.killpg(process.pid, signal.SIGKILL)
 
 
-def test_the_worker_runs_the_jobs_by_priority(node: str, raftkv_client: Client, tmp_path: Path) -> None:
+def test_shell_worker_runs_and_acknowledges_jobs_in_priority_order(
+    node: str, raftkv_client: Client, tmp_path: Path
+) -> None:
     (producer,) = blocks(SECTION, "sh")
     script = producer.replace(NODE, node)
     run = subprocess.run(["bash", "-ec", script], capture_output=True, check=True, timeout=DEADLINE_S)
@@ -56,7 +58,9 @@ def test_the_worker_runs_the_jobs_by_priority(node: str, raftkv_client: Client, 
     assert (tmp_path / "sent").read_bytes() == b"reset password\nwelcome ada\n\xff\0\n\n"
 
 
-def test_the_worker_reports_a_failure(node: str, raftkv_client: Client, tmp_path: Path) -> None:
+def test_shell_worker_records_exit_code_of_failed_job_in_dead_letter(
+    node: str, raftkv_client: Client, tmp_path: Path
+) -> None:
     mail = raftkv_client.queue("mail")
     mail.put("welcome ada")
     for _ in range(4):
@@ -66,7 +70,7 @@ def test_the_worker_reports_a_failure(node: str, raftkv_client: Client, tmp_path
     assert (letter.text, letter.error) == ("welcome ada", "exit code 7")
 
 
-def test_the_worker_renews_its_lease(
+def test_shell_worker_renews_lease_while_job_runs(
     node: str, raftkv_endpoints: str, raftkv_client: Client, tmp_path: Path
 ) -> None:
     mail = raftkv_client.queue("mail")
@@ -74,7 +78,7 @@ def test_the_worker_renews_its_lease(
     remaining_s: list[float] = []
 
     def is_renewed() -> bool:
-        (claim,) = (each for each in raftkv_client.scan("queues/{mail}/jobs/") if each.lease)
+        (claim,) = (item for item in raftkv_client.scan("queues/{mail}/jobs/") if item.lease)
 
         # Only the leader knows how long a lease has left.
         for url in raftkv_endpoints.split(","):

@@ -1,4 +1,4 @@
-"""The examples of the documentation pass ``mypy --strict``, and typical mistakes don't. One run checks all.
+"""Tests that the documentation's examples pass ``mypy --strict`` and that typical mistakes fail it.
 
 A block that begins with a docstring is a program. The other blocks of a page continue each other. Each line
 keeps its number, so an error names the line of the page. Blocks with a title are copies of ``examples/``.
@@ -15,10 +15,10 @@ from textwrap import dedent
 
 from tests.support.pages import DOCS, ROOT
 
-# The internals quote raftkv's own code, which mypy checks where it stands.
-PAGES = [ROOT / "README.md", *(each for each in DOCS.rglob("*.md") if each.parent.name != "internals")]
+# The internals pages quote raftkv's source, which mypy already checks.
+PAGES = [ROOT / "README.md", *(page for page in DOCS.rglob("*.md") if page.parent.name != "internals")]
 
-# What the text around the examples introduces.
+# Declarations of the names that each page introduces in its prose.
 CLIENT = "import raftkv; client: raftkv.Client"
 GIVEN = {
     "coordination": CLIENT,
@@ -84,7 +84,7 @@ follow_imports = silent
 
 
 def modules_of(page: Path) -> Iterator[tuple[str, str]]:
-    """The names and texts of the page's modules."""
+    """Yield the name and source of each module built from the page's code blocks."""
     text = page.read_text(encoding="utf-8")
     name = re.sub(r"\W", "_", f"{page.parent.name}_{page.stem}")
     joined = ""
@@ -99,8 +99,8 @@ def modules_of(page: Path) -> Iterator[tuple[str, str]]:
         yield f"page_{name}", GIVEN.get(page.stem, "") + joined
 
 
-def test_the_examples_pass_mypy_and_mistakes_do_not(tmp_path: Path) -> None:
-    modules = dict(each for page in PAGES for each in modules_of(page))
+def test_strict_mypy_accepts_doc_examples_and_rejects_api_misuse(tmp_path: Path) -> None:
+    modules = dict(module for page in PAGES for module in modules_of(page))
     assert len(modules) > 15
 
     # The embedding guide says to save its first example under this name.
@@ -110,11 +110,11 @@ def test_the_examples_pass_mypy_and_mistakes_do_not(tmp_path: Path) -> None:
     (tmp_path / "mypy.ini").write_text(SETTINGS)
     files = [*tmp_path.glob("*.py"), *(ROOT / "examples").glob("*.py")]
     options = ["--config-file", tmp_path / "mypy.ini", "--cache-dir", ROOT / ".mypy_cache" / "docs"]
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "mypy", *options, *files],
         cwd=tmp_path,
         capture_output=True,
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr

@@ -1,4 +1,4 @@
-"""A node in this process, whose service answers at once, with clients for JSON and gRPC."""
+"""Fixtures for etcd API tests: an in-process node that responds immediately, and JSON and gRPC clients."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def _patient_commands(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def node(request: pytest.FixtureRequest) -> Iterator[RestNode]:
-    """Its parameter: other limits."""
+    """An in-process node. Parametrize it indirectly to override its limits."""
     timeouts = ("request_timeout_ms", "max_request_timeout_ms", "max_stall_ms", "max_watch_stall_ms")
     limits = dict.fromkeys(timeouts, 1000 * DEADLINE_S) | getattr(request, "param", {})
     with closing(LoopThread()) as thread, etcd_node(thread, **limits) as node:

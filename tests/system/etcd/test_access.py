@@ -1,4 +1,4 @@
-"""Who may call each method of etcd's API. The REST API's table is in ``tests/unit/api/test_access.py``."""
+"""Tests for access control in the etcd API. For the REST API, see ``tests/unit/api/test_access.py``."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def error_of(rpc: Grpc, name: str, request: dict[str, Any]) -> str:
         return str(error.details())
 
 
-def test_permissions(rpc: Grpc) -> None:
+def test_each_method_denies_exactly_users_without_required_permission(rpc: Grpc) -> None:
     rpc("AuthEnable")
     others = METHODS.keys() - {row[0] for row in ROWS} - {"Authenticate"}
     for name, request, allowed in [*ROWS, *((name, {}, "") for name in others)]:
@@ -95,7 +95,9 @@ def test_permissions(rpc: Grpc) -> None:
     ("token", "text"),
     [("", "user name is empty"), ("login.x", "invalid auth token"), ("x", "invalid auth token")],
 )
-def test_without_valid_credentials(gateway: Server, rpc: Grpc, token: str, text: str) -> None:
+def test_api_methods_except_authenticate_reject_missing_or_invalid_token(
+    gateway: Server, rpc: Grpc, token: str, text: str
+) -> None:
     gateway.token = rpc.metadata["token"] = token
     rpc("AuthEnable")  # until now, a token is ignored
     for name in METHODS.keys() - {"Authenticate", "Watch"}:
@@ -106,7 +108,7 @@ def test_without_valid_credentials(gateway: Server, rpc: Grpc, token: str, text:
     assert [gateway.send(path, method="GET")[0] for path in ("/version", "/health")] == [200, 200]
 
 
-def test_watches_end_with_their_permission(rpc: Grpc) -> None:
+def test_open_watch_is_closed_when_auth_is_enabled_or_role_is_revoked(rpc: Grpc) -> None:
     anonymous = rpc.stream("Watch", {"create_request": KEY})
     next(anonymous)
     rpc("AuthEnable")
@@ -121,7 +123,7 @@ def test_watches_end_with_their_permission(rpc: Grpc) -> None:
         next(anonymous)
 
 
-def test_tokens_end(node: RestNode, rpc: Grpc) -> None:
+def test_login_token_is_invalid_after_idle_timeout_or_password_change(node: RestNode, rpc: Grpc) -> None:
     rpc("AuthEnable")
     log_in(rpc, "root")
     for idle_ms, error in (
@@ -136,7 +138,7 @@ def test_tokens_end(node: RestNode, rpc: Grpc) -> None:
     assert error_of(rpc, "Range", KEY) == "etcdserver: invalid auth token"
 
 
-def test_a_token_of_raftkv_is_a_password(gateway: Server, rpc: Grpc) -> None:
+def test_api_token_is_accepted_as_password_only_for_its_own_user(gateway: Server, rpc: Grpc) -> None:
     token = gateway.call("/v1/tokens", user="reader")["token"]
     rpc("AuthEnable")
     assert "authentication failed" in error_of(rpc, "Authenticate", {"name": "root", "password": token})
@@ -145,7 +147,7 @@ def test_a_token_of_raftkv_is_a_password(gateway: Server, rpc: Grpc) -> None:
 
 
 def begin(node: RestNode, path: str) -> Connection:
-    """A request whose body the node is waiting for."""
+    """Send a request's headers, and return once the node is waiting for the body."""
     client = Connection(node)
     client.send(request_bytes("POST", path, [("Expect", "100-continue")], b"{}")[:-2])
     assert client.reply("HEAD").status == 100
@@ -153,7 +155,7 @@ def begin(node: RestNode, path: str) -> Connection:
 
 
 @pytest.mark.parametrize(("path", "status"), [("/v3/kv/txn", 400), ("/v1/txn", 401)])
-def test_a_body_that_arrives_later_needs_credentials(
+def test_anonymous_request_is_rejected_if_auth_is_enabled_before_body_arrives(
     node: RestNode, rpc: Grpc, path: str, status: int
 ) -> None:
     with begin(node, path) as client:
@@ -162,26 +164,30 @@ def test_a_body_that_arrives_later_needs_credentials(
         assert client.reply().status == status
 
 
-def test_unfinished_logins_make_room(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_incomplete_login_is_evicted_at_anonymous_call_limit(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("raftkv.etcd.api.server._MAX_ANONYMOUS_CALLS", 1)
     with begin(node, "/v3/auth/authenticate") as oldest, begin(node, "/v3/auth/authenticate"):
         assert oldest.reply().status == 429
 
 
-def test_a_lease_is_checked_once(node: RestNode, rpc: Grpc, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_txn_permission_check_scans_lease_once_and_skips_permitted_keys(
+    node: RestNode, rpc: Grpc, monkeypatch: pytest.MonkeyPatch
+) -> None:
     rpc("LeaseGrant", **LEASE)
     rpc("AuthEnable")
     log_in(rpc, "writer")
     checked: list[tuple[object, ...]] = []
     monkeypatch.setattr(node.service.database, "iter_leased_keys", lambda *keys: checked.append(keys) or [])
-    rpc("Txn", success=[{"request_put": {"key": b"k%d" % at, "lease": 1}} for at in range(9)])
+    rpc("Txn", success=[{"request_put": {"key": b"k%d" % number, "lease": 1}} for number in range(9)])
     assert len(checked) == len(set(checked)) > 0
     assert not [start for _, start, end in checked if start <= b"k1" < (end or b"z")], (
         "nor its permitted keys"
     )
 
 
-def test_logins_in_quick_succession_enter_the_log_once(node: RestNode, rpc: Grpc) -> None:
+def test_rapid_logins_reuse_token_until_password_changes(node: RestNode, rpc: Grpc) -> None:
     rpc("AuthEnable")
     names = ["reader", "writer"] * 3
     tokens = {rpc("Authenticate", name=name, password="pw").token for name in names}
@@ -192,13 +198,13 @@ def test_logins_in_quick_succession_enter_the_log_once(node: RestNode, rpc: Grpc
 
 
 @pytest.mark.parametrize("node", [{"max_watches": 4}], indirect=True)
-def test_a_user_has_a_share_of_streams_and_leases(rpc: Grpc, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stream_and_lease_limits_apply_per_user(rpc: Grpc, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.state_machine.engine.txn.MAX_LEASES", 4)
     rpc("AuthEnable")
     log_in(rpc, "both")
     leases = [rpc("LeaseGrant", TTL=600).ID for _ in range(2)]
     streams = [rpc.stream("Watch", {"create_request": KEY}) for _ in range(2)]
-    assert all(next(each).created for each in streams)
+    assert all(next(stream).created for stream in streams)
     assert "share of the streams" in error_of(rpc, "Watch", {"create_request": KEY})
     assert "share of the leases" in error_of(rpc, "LeaseGrant", {"TTL": 600})
     log_in(rpc, "writer")

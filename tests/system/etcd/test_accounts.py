@@ -1,4 +1,4 @@
-"""As in etcd, users and roles may have nearly any name, and changing them takes no revision."""
+"""Tests for users and roles in the etcd API: allowed names, revisions and concurrent updates."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ from tests.support.etcd.servers import Server
 NO_PASSWORD = {"options": {"no_password": True}}
 
 
-def test_any_name_works_in_both_apis(gateway: Server, rpc: Grpc) -> None:
+def test_account_names_with_special_characters_are_usable_in_grpc_and_rest(
+    gateway: Server, rpc: Grpc
+) -> None:
     names = ["ada", "ada~1", "ada@example.com", "system:node:a", "a b/c?%41", "\N{SNOWMAN}" * 256]
     for name in (*names, "root"):
         rpc("RoleAdd", name=name)
@@ -30,8 +32,8 @@ def test_any_name_works_in_both_apis(gateway: Server, rpc: Grpc) -> None:
     tokens = {name: gateway.call("/v1/tokens", user=name)["token"] for name in (*names, "root")}
     rpc("AuthEnable")
     with Client(gateway.url, token=tokens["root"]) as admin:
-        assert {each.user for each in admin.tokens.list()} == set(tokens)
-        for name in names:  # each deletion leaves the tokens of the others
+        assert {token.user for token in admin.tokens.list()} == set(tokens)
+        for name in names:  # deleting a user must leave the other users' tokens valid
             rpc.metadata["token"] = tokens[name]
             assert rpc("UserGet", name=name).roles == [name] == [admin.roles.get(name).name]
             admin.users.delete(name)
@@ -40,7 +42,9 @@ def test_any_name_works_in_both_apis(gateway: Server, rpc: Grpc) -> None:
 
 
 @pytest.mark.parametrize("name", ["a\n", "\0", "a\x1b", "\x9b", "a" * 257])
-def test_names_that_are_rejected(gateway: Server, rpc: Grpc, name: str) -> None:
+def test_account_name_that_is_too_long_or_has_control_characters_is_rejected(
+    gateway: Server, rpc: Grpc, name: str
+) -> None:
     with fails("INVALID_ARGUMENT", "no control characters"):
         rpc("UserAdd", name=name, **NO_PASSWORD)
     with fails("INVALID_ARGUMENT", "no control characters"):
@@ -48,13 +52,13 @@ def test_names_that_are_rejected(gateway: Server, rpc: Grpc, name: str) -> None:
     assert gateway.send(f"/v1/users/{quote(name)}", {}, "PUT")[0] == 400
 
 
-def test_names_that_http_cannot_send(gateway: Server) -> None:
+def test_user_name_is_rejected_with_invalid_utf8_in_url_or_colon_in_basic_auth(gateway: Server) -> None:
     assert gateway.send("/v1/users/%FF", {}, "PUT")[0] == 400
     with pytest.raises(ValueError, match="use a token"):
         Client(gateway.url, user="system:node", password="password")
 
 
-def test_an_empty_transaction_needs_no_permission(gateway: Server, rpc: Grpc) -> None:
+def test_empty_transaction_needs_no_permission(gateway: Server, rpc: Grpc) -> None:
     for name in ("ada", "root"):
         rpc("RoleAdd", name=name)
         rpc("UserAdd", name=name, **NO_PASSWORD)
@@ -66,7 +70,7 @@ def test_an_empty_transaction_needs_no_permission(gateway: Server, rpc: Grpc) ->
         rpc("Txn", compare=[{"key": b"k"}])
 
 
-def test_changes_take_no_revision(node: RestNode, rpc: Grpc) -> None:
+def test_account_changes_advance_auth_revision_but_not_store_revision(node: RestNode, rpc: Grpc) -> None:
     rpc("RoleAdd", name="app")
     rpc("UserAdd", name="ada", **NO_PASSWORD)
     for _ in range(2):
@@ -77,15 +81,15 @@ def test_changes_take_no_revision(node: RestNode, rpc: Grpc) -> None:
 
 
 @pytest.mark.parametrize("key_bytes", [1, 2_000])
-def test_concurrent_changes_are_all_kept(
+def test_concurrent_role_updates_lose_no_permissions(
     node: RestNode, rpc: Grpc, key_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rpc("RoleAdd", name="app")
     accounts = node.service.database.accounts
     propose = node.service.propose
 
-    async def later(*arguments: Any) -> Any:
-        await asyncio.sleep(0)  # the others read the role meanwhile
+    async def delayed_propose(*arguments: Any) -> Any:
+        await asyncio.sleep(0)  # let the other tasks read the role first
         return await propose(*arguments)
 
     async def grant(number: int) -> None:
@@ -95,6 +99,6 @@ def test_concurrent_changes_are_all_kept(
     async def grant_all() -> None:
         await asyncio.gather(*map(grant, range(4)))
 
-    monkeypatch.setattr(node.service, "propose", later)
+    monkeypatch.setattr(node.service, "propose", delayed_propose)
     node.run(grant_all())
     assert len(rpc("RoleGet", role="app").perm) == 4

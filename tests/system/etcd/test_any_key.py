@@ -1,4 +1,4 @@
-"""Keys that begin with NUL behave as in etcd, also those with the names of reserved rows (decision 10)."""
+"""Tests that NUL-prefixed keys behave as in etcd, even if they look like reserved rows (decision 10)."""
 
 from __future__ import annotations
 
@@ -23,31 +23,31 @@ def exercise(server: Server) -> list[object]:
             exists = span | {"target": "VERSION", "result": "GREATER", "version": 0}
             requests.append(("kv/txn", {"compare": [exists], "success": [{"request_range": span}]}))
     requests.append(("kv/deleterange", {"key": b"\0\0", "range_end": b"\0b", "prev_kv": True}))
-    return [server.send(*each) for each in requests]
+    return [server.send(*request) for request in requests]
 
 
 @pytest.mark.deep
-def test_responses_checksums_and_snapshots_equal_those_of_etcd(tmp_path: Path) -> None:
+def test_nul_prefixed_keys_give_same_responses_and_snapshots_as_etcd(tmp_path: Path) -> None:
     from_etcd = tmp_path / "etcd.db"
     from_raftkv = tmp_path / "raftkv.db"
     with etcd(tmp_path / "old") as old, raftkv(tmp_path / "new") as new:
         exercise(old)
         old.call("kv/compaction", revision=revision_of(old) - 1, physical=True)
         old.etcdctl("snapshot", "save", str(from_etcd))
-        assert (done := run_import(new, "etcd-snapshot", from_etcd)).returncode == 0, done.stderr
+        assert (result := run_import(new, "etcd-snapshot", from_etcd)).returncode == 0, result.stderr
         assert content(new) == content(old)
         assert exercise(new) == exercise(old)
         assert content(new) == content(old)
         assert new.send("/v1/users/ada", {}, "PUT")[0] == 201
         old.etcdctl("snapshot", "save", str(from_etcd))
         new.etcdctl("snapshot", "save", str(from_raftkv))
-    own, expected = (
-        list(EtcdSnapshotReader(each.read_bytes()).iter_key_versions()) for each in (from_raftkv, from_etcd)
+    actual, expected = (
+        list(EtcdSnapshotReader(path.read_bytes()).iter_key_versions()) for path in (from_raftkv, from_etcd)
     )
-    assert own == expected
+    assert actual == expected
 
 
-def test_watches_leases_locks_and_elections(node: RestNode, rpc: Grpc) -> None:
+def test_watches_leases_locks_and_elections_preserve_nul_prefixed_keys(node: RestNode, rpc: Grpc) -> None:
     events = rpc.stream("Watch", {"create_request": ALL})
     assert next(events).created
     for lease in (1, 2):
@@ -64,11 +64,14 @@ def test_watches_leases_locks_and_elections(node: RestNode, rpc: Grpc) -> None:
     assert not len(node.store)
 
 
-def test_permissions(rpc: Grpc) -> None:
+def test_role_permissions_preserve_nul_prefixed_ranges_and_reject_empty_key(rpc: Grpc) -> None:
     rpc("RoleAdd", name="some")
     spans = [(b"\0", b""), (b"\0\0", b"\0\xff"), (b"\0a", b"\0")]
     for key, end in spans:
         rpc("RoleGrantPermission", name="some", perm={"key": key, "range_end": end})
-    assert [(each.key, each.range_end) for each in rpc("RoleGet", role="some").perm] == spans
-    with fails("INVALID_ARGUMENT", "invalid auth management"):  # it must not grant the first key
+    assert [
+        (permission.key, permission.range_end) for permission in rpc("RoleGet", role="some").perm
+    ] == spans
+    # an empty key must not mean the NUL key
+    with fails("INVALID_ARGUMENT", "invalid auth management"):
         rpc("RoleGrantPermission", name="some", perm={"permType": 1})

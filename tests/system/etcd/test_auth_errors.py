@@ -1,6 +1,6 @@
-"""grpcio gets the same codes and texts as from etcd, for each kind of user and each kind of mistake.
+"""Tests that auth errors have the same gRPC codes and messages as etcd's, for each kind of user.
 
-The etcd here is 3.5.1. For calls whose checks 3.6 has changed, the expected errors are written down.
+The reference server is etcd 3.5.1. For calls whose checks changed in 3.6, the expected errors are hard-coded.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ SET_UP: list[Call] = [
     *[("Authenticate", {"name": name, "password": "wrong"}) for name in ("root", "nobody", "")],
 ]
 CALLS: list[Call] = [
-    *[("Range", each) for each in (KEY, ALL, KEY | {"serializable": True}, KEY | {"revision": 99})],
-    *[("Put", KEY | each) for each in ({"lease": 1}, {"lease": 1, "prev_kv": True}, {"lease": 9})],
+    *[("Range", request) for request in (KEY, ALL, KEY | {"serializable": True}, KEY | {"revision": 99})],
+    *[("Put", KEY | fields) for fields in ({"lease": 1}, {"lease": 1, "prev_kv": True}, {"lease": 9})],
     ("DeleteRange", {"key": b"x"}),
     ("Txn", {"compare": [KEY]}),
     ("Txn", {"failure": [{"request_put": KEY}]}),
@@ -51,12 +51,12 @@ CALLS: list[Call] = [
     ("Leader", {"name": b"l"}),
     ("Unlock", {"key": b"l/1"}),
     *[(name, {}) for name in ("AuthStatus", "AuthEnable", "UserList", "RoleList")],
-    *[(name, {"name": each}) for name in ("UserAdd", "RoleAdd") for each in ("", "reader")],
-    *[("UserGet", {"name": each}) for each in ("reader", "nobody")],
-    *[("RoleGet", {"role": each}) for each in ("reader", "nothing")],
-    *[("UserDelete", {"name": each}) for each in ("root", "nobody", "")],
-    *[("RoleDelete", {"role": each}) for each in ("root", "nothing", "")],
-    *[("UserChangePassword", {"name": each, "password": "pw"}) for each in ("nobody", "")],
+    *[(name, {"name": account}) for name in ("UserAdd", "RoleAdd") for account in ("", "reader")],
+    *[("UserGet", {"name": user}) for user in ("reader", "nobody")],
+    *[("RoleGet", {"role": role}) for role in ("reader", "nothing")],
+    *[("UserDelete", {"name": user}) for user in ("root", "nobody", "")],
+    *[("RoleDelete", {"role": role}) for role in ("root", "nothing", "")],
+    *[("UserChangePassword", {"name": user, "password": "pw"}) for user in ("nobody", "")],
     *[
         (name, {field: user, "role": role})
         for name, field in (("UserGrantRole", "user"), ("UserRevokeRole", "name"))
@@ -68,9 +68,9 @@ CALLS: list[Call] = [
             ("reader", ""),
         )
     ],
-    *[("RoleGrantPermission", {"name": each, "perm": KEY}) for each in ("nothing", "")],
+    *[("RoleGrantPermission", {"name": role, "perm": KEY}) for role in ("nothing", "")],
     ("RoleGrantPermission", {"name": "reader"}),
-    *[("RoleRevokePermission", {"role": each, "key": b"x"}) for each in ("nothing", "reader", "")],
+    *[("RoleRevokePermission", {"role": role, "key": b"x"}) for role in ("nothing", "reader", "")],
     ("AuthDisable", {}),
 ]
 
@@ -83,8 +83,8 @@ def outcome(rpc: Grpc, name: str, request: dict[str, Any]) -> str:
 
 
 def set_up(rpc: Grpc) -> tuple[list[str], dict[str, str]]:
-    """Returns its outcomes, and the token of each kind of user."""
-    found = [f"{call}: {outcome(rpc, *call)}" for call in SET_UP]
+    """Create the accounts, and return the outcomes of the setup calls and a token for each kind of user."""
+    results = [f"{call}: {outcome(rpc, *call)}" for call in SET_UP]
     tokens = {"anonymous": "", "forged": "x"}
     for name in ("gone", "changed", "root"):
         tokens[name] = rpc("Authenticate", name=name, password="pw").token
@@ -93,16 +93,16 @@ def set_up(rpc: Grpc) -> tuple[list[str], dict[str, str]]:
     rpc("UserChangePassword", name="changed", password="new")
     for name in (*USERS, "root"):
         tokens[name] = rpc("Authenticate", name=name, password="pw").token
-    return found, tokens
+    return results, tokens
 
 
 def outcomes(rpc: Grpc) -> list[str]:
-    found, tokens = set_up(rpc)
+    results, tokens = set_up(rpc)
     for user, token in tokens.items():
         rpc.metadata = {"token": token} if token else {}
         calls = CALLS[:1] if user in ("gone", "changed") else CALLS
-        found += [f"{user} {call}: {outcome(rpc, *call)}" for call in calls]
-    return found
+        results += [f"{user} {call}: {outcome(rpc, *call)}" for call in calls]
+    return results
 
 
 @pytest.fixture(autouse=True)
@@ -110,12 +110,12 @@ def _cheap_passwords(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.database.auth.passwords._SCRYPT_N", 2)
 
 
-def test_the_errors_are_those_of_etcd(tmp_path: Path, rpc: Grpc) -> None:
+def test_auth_error_codes_and_messages_match_real_etcd(tmp_path: Path, rpc: Grpc) -> None:
     with etcd(tmp_path / "etcd") as server, (real := Grpc(server.port)).channel:
         assert outcomes(rpc) == outcomes(real)
 
 
-def test_the_checks_that_3_6_has_changed(rpc: Grpc) -> None:
+def test_maintenance_lease_and_watch_calls_follow_etcd_3_6_auth_rules(rpc: Grpc) -> None:
     rows = [  # with the users that are allowed, besides root
         *[(name, {}, "reader writer") for name in ("Status", "MemberList", "Alarm")],
         *[(name, {}, "") for name in ("Defragment", "HashKV", "Snapshot")],
@@ -137,13 +137,13 @@ def test_the_checks_that_3_6_has_changed(rpc: Grpc) -> None:
             assert outcome(rpc, name, request) == expected, (user, name)
 
 
-def test_a_login_does_not_reveal_users_without_a_password(rpc: Grpc) -> None:
+def test_login_error_is_same_for_passwordless_and_unknown_user(rpc: Grpc) -> None:
     rpc("UserAdd", name="certified", options={"no_password": True})
     set_up(rpc)
     assert len({outcome(rpc, "Authenticate", {"name": name}) for name in ("certified", "nobody")}) == 1
 
 
-async def test_a_certificate_that_names_no_user_has_no_permission(tmp_path: Path) -> None:
+async def test_client_certificate_for_unknown_user_gets_permission_denied(tmp_path: Path) -> None:
     """After "invalid auth token", Go's client would try to log in again."""
     ca, cert, key = (path.read_bytes() for path in user_files())
     (file := tmp_path / "root.token").write_text("0123456789abcdef" * 2)

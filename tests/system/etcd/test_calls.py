@@ -1,4 +1,4 @@
-"""What a comparison with a healthy etcd can't show: failures, limits, and one store for both APIs."""
+"""Tests for etcd API behavior that differential tests miss: failures, limits, and state shared with REST."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ WATCH = {"create_request": ALL}
 
 
 def fill(node: RestNode, keys: int, value: bytes = b"v") -> None:
-    node.store.apply_writes([(b"%06d" % at, value, None) for at in range(keys)])
+    node.store.apply_writes([(b"%06d" % number, value, None) for number in range(keys)])
 
 
-def test_every_method_has_a_handler(rpc: Grpc) -> None:
+def test_declared_methods_have_handlers_and_unknown_method_is_unimplemented(rpc: Grpc) -> None:
     files = [
         DESCRIPTOR_POOL.FindFileByName(f"{name}.proto")
         for name in ("store", "administration", "locks", "elections")
@@ -36,16 +36,18 @@ def test_every_method_has_a_handler(rpc: Grpc) -> None:
 
 
 @pytest.mark.parametrize("chosen", [0, -5])
-def test_one_store(node: RestNode, gateway: Server, rpc: Grpc, chosen: int) -> None:
+def test_grpc_and_rest_apis_share_keys_and_leases(
+    node: RestNode, gateway: Server, rpc: Grpc, chosen: int
+) -> None:
     events = rpc.stream("Watch", WATCH)
     assert next(events).created
     lease = rpc("LeaseGrant", TTL=10, ID=chosen).ID
     assert lease == chosen or (lease > 1 << 53 and lease % (1 << 32) >= 1 << 30)
     assert gateway.call("/v1/locks/job", lease=lease)["lease"] == lease  # a reserved key, which stays hidden
     put = json.loads(gateway.send(f"/v1/kv/k?lease={lease}", "rest", "PUT")[1])
-    (found,) = rpc("Range", **ALL).kvs
-    assert (found.value, found.mod_revision, found.lease) == (b"rest", put["revision"], lease)
-    assert [each.kv for each in next(events).events] == [found]
+    (item,) = rpc("Range", **ALL).kvs
+    assert (item.value, item.mod_revision, item.lease) == (b"rest", put["revision"], lease)
+    assert [event.kv for event in next(events).events] == [item]
     assert rpc("LeaseTimeToLive", ID=lease, keys=True).keys == [b"k"]
     assert str(lease) in gateway.send("/v1/leases", method="GET")[1]
     rpc("Put", key=b"k", value=b"grpc", ignore_lease=True)
@@ -63,7 +65,7 @@ def test_one_store(node: RestNode, gateway: Server, rpc: Grpc, chosen: int) -> N
         (TimedOut("", outcome=Outcome.UNKNOWN), "etcdserver: request timed out", 2),
     ],
 )
-def test_only_unapplied_writes_are_repeated(
+def test_write_error_is_reported_as_retryable_only_if_write_was_not_applied(
     node: RestNode, rpc: Grpc, error: RaftkvError, text: str, code: int
 ) -> None:
     node.service.propose_error = error
@@ -77,20 +79,22 @@ def test_only_unapplied_writes_are_repeated(
         )
 
 
-def test_only_streams_that_ask_for_a_leader_end_without_one(node: RestNode, rpc: Grpc) -> None:
-    patient = rpc.stream("Watch", WATCH)
+def test_leader_loss_closes_only_streams_that_require_leader(node: RestNode, rpc: Grpc) -> None:
+    lenient = rpc.stream("Watch", WATCH)
     rpc.metadata["hasleader"] = "true"
     strict = rpc.stream("Watch", WATCH)
-    assert next(patient).created == next(strict).created
+    assert next(lenient).created == next(strict).created
     node.service.staleness = 4_000
     with fails("UNAVAILABLE", "etcdserver: no leader"):
         next(strict)
     node.service.staleness = 0
     rpc("Put", key=b"k")
-    assert next(patient).events
+    assert next(lenient).events
 
 
-def test_a_stopping_node_ends_streams_and_leaves_queues(node: RestNode, gateway: Server, rpc: Grpc) -> None:
+def test_graceful_shutdown_closes_streams_and_removes_lock_waiters(
+    node: RestNode, gateway: Server, rpc: Grpc
+) -> None:
     rpc("Lock", name=b"job")
     without_lease = rpc.stream("Lock", {"name": b"job"})
     waiter = rpc.stream("Lock", {"name": b"job", "lease": rpc("LeaseGrant").ID})
@@ -100,26 +104,26 @@ def test_a_stopping_node_ends_streams_and_leaves_queues(node: RestNode, gateway:
     with gateway.open("watch", WATCH) as response:
         node.drain(DEADLINE_S).result()
         assert json.loads(response.readlines()[-1])["error"]["grpc_code"] == 14
-    for each in (waiter, without_lease, events):
+    for stream in (waiter, without_lease, events):
         with fails("UNAVAILABLE", ""):
-            next(each)
+            next(stream)
     assert len(node.store) == 1
 
 
-def test_a_failing_node_ends_calls_so_that_clients_use_another(node: RestNode, rpc: Grpc) -> None:
-    """It closes without notice, as when its disk fails."""
+def test_abrupt_shutdown_fails_open_calls_with_unavailable(node: RestNode, rpc: Grpc) -> None:
+    """The node closes without draining, as after a disk failure. UNAVAILABLE makes clients fail over."""
     rpc("Lock", name=b"job")
     waiter = rpc.stream("Lock", {"name": b"job"})
     events = rpc.stream("Watch", {"create_request": {"key": b"k"}})
     next(events)
     node.wait(lambda: len(node.store) == 2)
     node.close()
-    for each in (waiter, events):
+    for stream in (waiter, events):
         with fails("UNAVAILABLE", ""):
-            next(each)
+            next(stream)
 
 
-def test_waiting_for_a_lock(node: RestNode, rpc: Grpc) -> None:
+def test_election_skips_cancelled_and_revoked_candidates(node: RestNode, rpc: Grpc) -> None:
     calls = []
     for lease in range(1, 5):
         rpc("LeaseGrant", ID=lease, TTL=100)
@@ -137,44 +141,46 @@ def test_waiting_for_a_lock(node: RestNode, rpc: Grpc) -> None:
     assert next(leaders).kv.key == b"job/4"
 
 
-def test_progress_never_overtakes_events(node: RestNode, rpc: Grpc) -> None:
+def test_watch_progress_response_follows_all_earlier_events(node: RestNode, rpc: Grpc) -> None:
     fill(node, 5_000)
     request = {"create_request": ALL | {"start_revision": 1, "progress_notify": True}}
     stream = rpc.stream("Watch", request, {"progress_request": {}})
     revisions = []
     while (message := next(stream)).watch_id != -1:
         assert len(message.events) <= 1_000
-        revisions += [each.kv.mod_revision for each in message.events]
+        revisions += [event.kv.mod_revision for event in message.events]
     assert revisions == list(range(2, message.header.revision + 1))
 
 
-def test_fragments(node: RestNode, rpc: Grpc) -> None:
+def test_large_watch_response_is_fragmented_only_on_request(node: RestNode, rpc: Grpc) -> None:
     fill(node, 3, bytes(1 << 20))
     request = ALL | {"start_revision": rpc("DeleteRange", **ALL).header.revision, "prev_kv": True}
     for fragment, expected in ((True, [(1, True), (1, True), (1, False)]), (False, [(3, False)])):
         stream = rpc.stream("Watch", {"create_request": request | {"fragment": fragment}})
         next(stream)
         assert [
-            (len(each.events), each.fragment) for _, each in zip(expected, stream, strict=False)
+            (len(message.events), message.fragment) for _, message in zip(expected, stream, strict=False)
         ] == expected
 
 
-def test_large_ranges(node: RestNode, gateway: Server, rpc: Grpc) -> None:
+def test_large_range_is_read_in_full_and_deleted_in_single_revision(
+    node: RestNode, gateway: Server, rpc: Grpc
+) -> None:
     fill(node, keys := 3_500)
     newest_first = {"request_range": ALL | {"sort_target": "MOD", "sort_order": "DESCEND"}}
-    found = rpc("Txn", success=[newest_first]).responses[0].response_range
-    assert [int(each.key) for each in found.kvs] == list(reversed(range(keys)))
+    response = rpc("Txn", success=[newest_first]).responses[0].response_range
+    assert [int(item.key) for item in response.kvs] == list(reversed(range(keys)))
     assert len(gateway.call("kv/range", **ALL)["kvs"]) == keys
     deleted = rpc("DeleteRange", **ALL)
-    assert (deleted.deleted, deleted.header.revision) == (keys, found.header.revision + 1)
+    assert (deleted.deleted, deleted.header.revision) == (keys, response.header.revision + 1)
 
 
-def test_requests_are_limited(rpc: Grpc) -> None:
+def test_oversized_request_fails_with_resource_exhausted(rpc: Grpc) -> None:
     with fails("RESOURCE_EXHAUSTED", "larger than max"):
         rpc("Put", key=b"k", value=bytes(3 << 20))
 
 
-def test_the_quota_raises_an_alarm(node: RestNode, rpc: Grpc) -> None:
+def test_exceeding_quota_blocks_puts_until_alarm_is_deactivated(node: RestNode, rpc: Grpc) -> None:
     node.service.database.quota.limit_bytes = 100
     for size_bytes in (200, 1):
         with fails("RESOURCE_EXHAUSTED", "database space exceeded"):
@@ -184,7 +190,9 @@ def test_the_quota_raises_an_alarm(node: RestNode, rpc: Grpc) -> None:
     rpc("Put", key=b"k")
 
 
-def test_sharded_stores_are_rejected(node: RestNode, gateway: Server, rpc: Grpc) -> None:
+def test_etcd_leases_block_sharding_and_sharded_store_rejects_etcd_calls(
+    node: RestNode, gateway: Server, rpc: Grpc
+) -> None:
     begin = encode_step("home", steps.BeginSharding, "g1", [])
     lease = rpc("LeaseGrant").ID
     with pytest.raises(RaftkvError, match="have leases here"):
@@ -196,7 +204,7 @@ def test_sharded_stores_are_rejected(node: RestNode, gateway: Server, rpc: Grpc)
     assert "one group" in gateway.call("kv/range", key=b"k")["message"]
 
 
-def test_an_invalid_authority_is_accepted(node: RestNode, rpc: Grpc) -> None:
+def test_grpc_call_with_url_as_authority_header_is_accepted(node: RestNode, rpc: Grpc) -> None:
     options = [("grpc.default_authority", "http://127.0.0.1:2379")]
     with grpc.insecure_channel(f"127.0.0.1:{node.port}", options) as rpc.channel:
         assert [rpc("Put", key=b"k", value=bytes(size)).header.revision for size in (1, 99_000, 1)] == [
@@ -206,8 +214,8 @@ def test_an_invalid_authority_is_accepted(node: RestNode, rpc: Grpc) -> None:
         ]
 
 
-def test_a_late_cancellation_releases_no_lock(node: RestNode, rpc: Grpc) -> None:
-    """The client has got the lock through another node, while this one was behind."""
+def test_cancelled_lock_call_does_not_release_already_acquired_lock(node: RestNode, rpc: Grpc) -> None:
+    """The client acquired the lock through another node while this node was lagging."""
     first = rpc("Lock", name=b"job").key
     waiter = rpc.stream("Lock", {"name": b"job", "lease": rpc("LeaseGrant", TTL=100).ID})
     node.wait(lambda: len(node.service.hub) > 0)
@@ -218,7 +226,7 @@ def test_a_late_cancellation_releases_no_lock(node: RestNode, rpc: Grpc) -> None
     assert len(node.store) == 1
 
 
-def test_a_header_is_not_ahead_of_a_short_message(node: RestNode, rpc: Grpc) -> None:
+def test_partial_watch_batch_header_has_revision_of_last_event(node: RestNode, rpc: Grpc) -> None:
     fill(node, 100, bytes(40_000))
     stream = rpc.stream("Watch", {"create_request": ALL | {"start_revision": 1}})
     _ = next(stream)
@@ -227,8 +235,8 @@ def test_a_header_is_not_ahead_of_a_short_message(node: RestNode, rpc: Grpc) -> 
 
 
 @pytest.mark.parametrize("node", [{"max_watch_stall_ms": 50}], indirect=True)
-def test_an_unread_watch_ends_alone(node: RestNode, rpc: Grpc) -> None:
-    """... if there is no memory to pause it."""
+def test_stalled_watch_is_closed_without_affecting_other_streams(node: RestNode, rpc: Grpc) -> None:
+    """The watch is closed only because there is no memory budget for pausing it."""
     node.budget.max_paused_stream_bytes = 0
     other, unread = (rpc.stream("Watch", {"create_request": keys}) for keys in ({"key": b"k"}, ALL))
     assert next(other).created == next(unread).created
@@ -242,7 +250,7 @@ def test_an_unread_watch_ends_alone(node: RestNode, rpc: Grpc) -> None:
     assert len(rpc("DeleteRange", **ALL, prev_kv=True).prev_kvs) == 41
 
 
-def test_the_key_of_a_watch_is_limited(rpc: Grpc) -> None:
+def test_watch_on_oversized_key_is_cancelled(rpc: Grpc) -> None:
     assert (
         "--max-key-bytes" in next(rpc.stream("Watch", {"create_request": {"key": b"k" * 65}})).cancel_reason
     )

@@ -1,4 +1,4 @@
-"""What programs expect of a current etcd besides its store: its version, health checks and compression."""
+"""Tests for the etcd API's version reporting, gRPC health checks and compression."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from tests.support.etcd.servers import Server
 from tests.support.waiting import DEADLINE_S
 
 
-def test_the_version_and_the_fields_of_3_6(node: RestNode, gateway: Server, rpc: Grpc) -> None:
+def test_responses_report_etcd_3_6_version_and_include_3_6_fields(
+    node: RestNode, gateway: Server, rpc: Grpc
+) -> None:
     versions = json.loads(gateway.send("/version", method="GET")[1])
     assert versions == {"etcdserver": "3.6.14", "etcdcluster": "3.6.0", "storage": "3.6.0"}
     status = rpc("Status")
@@ -27,8 +29,8 @@ def test_the_version_and_the_fields_of_3_6(node: RestNode, gateway: Server, rpc:
     status = gateway.call("maintenance/status")
     assert (status["dbSizeQuota"], status["downgradeInfo"]) == ("5000", {})
     revisions = [rpc("Put", key=b"k").header.revision for _ in range(2)]
-    assert [rpc("HashKV", revision=each).hash_revision for each in (revisions[0], 0)] == revisions
-    assert {each.version for each in rpc.stream("Snapshot", {})} == {"3.6.0"}
+    assert [rpc("HashKV", revision=revision).hash_revision for revision in (revisions[0], 0)] == revisions
+    assert {chunk.version for chunk in rpc.stream("Snapshot", {})} == {"3.6.0"}
 
 
 # -- health checks -----------------------------------------------------------------------------------------
@@ -43,7 +45,9 @@ def health(rpc: Grpc, name: str, request: bytes = b"") -> Any:
     return rpc.channel.unary_stream(f"/grpc.health.v1.Health/{name}")(request, timeout=DEADLINE_S)
 
 
-def test_health_needs_no_credentials_no_quorum_and_no_single_group(node: RestNode, rpc: Grpc) -> None:
+def test_health_check_reports_serving_despite_auth_sharding_and_quorum_loss(
+    node: RestNode, rpc: Grpc
+) -> None:
     rpc("UserAdd", name="root", options={"no_password": True})
     rpc("UserGrantRole", user="root", role="root")
     rpc("AuthEnable")
@@ -58,7 +62,7 @@ def test_health_needs_no_credentials_no_quorum_and_no_single_group(node: RestNod
 
 
 @pytest.mark.parametrize("node", [{"max_connections": 10}], indirect=True)
-def test_health_watches_are_limited_and_end_with_the_node(node: RestNode, rpc: Grpc) -> None:
+def test_health_watches_are_limited_in_number_and_closed_on_shutdown(node: RestNode, rpc: Grpc) -> None:
     first = health(rpc, "Watch")
     assert next(first) == SERVING
     with fails("UNIMPLEMENTED", "too many"):
@@ -77,7 +81,7 @@ def test_health_watches_are_limited_and_end_with_the_node(node: RestNode, rpc: G
 # -- gzip --------------------------------------------------------------------------------------------------
 
 
-def test_compressed_calls_and_streams(node: RestNode, rpc: Grpc) -> None:
+def test_gzip_requests_are_accepted_and_limited_by_decompressed_size(node: RestNode, rpc: Grpc) -> None:
     key = b"k" * 60
     value = bytes(1 << 20)
     with grpc.insecure_channel(f"127.0.0.1:{node.port}", compression=grpc.Compression.Gzip) as rpc.channel:

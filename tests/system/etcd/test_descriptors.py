@@ -1,4 +1,4 @@
-"""The committed descriptors of etcd's API are those of its ``.proto`` files. ``--rewrite`` renews them."""
+"""Tests that the committed etcd descriptors match the ``.proto`` files. ``--rewrite`` regenerates them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from raftkv.etcd.formats.messages import DESCRIPTORS_PATH
 
 
-def test_the_descriptors_are_up_to_date(tmp_path: Path, rewrite: bool) -> None:
+def test_committed_descriptors_match_compiled_proto_files(tmp_path: Path, rewrite: bool) -> None:
     target = DESCRIPTORS_PATH if rewrite else tmp_path / DESCRIPTORS_PATH.name
     sources = sorted(path.name for path in DESCRIPTORS_PATH.parent.glob("*.proto"))
     options = ["-I.", "--include_imports", f"--descriptor_set_out={target}"]

@@ -1,4 +1,7 @@
-"""Differences from etcd. tests/unit/etcd/test_differences.py has the tests of each row in the guide."""
+"""Tests for documented differences from etcd.
+
+tests/unit/etcd/test_differences.py maps each row in the guide to its tests.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from tests.support.loop_thread import LoopThread
 ALL = {"key": b"\0", "range_end": b"\0"}
 
 
-def test_what_needs_the_history_in_memory(tmp_path: Path) -> None:
+def test_archived_revision_is_readable_but_compacted_for_write_txn_and_hashkv(tmp_path: Path) -> None:
     with (
         closing(LoopThread()) as thread,
         closing(RestNode(thread, archive=tmp_path / "archive")) as node,
@@ -37,23 +40,23 @@ def test_what_needs_the_history_in_memory(tmp_path: Path) -> None:
             rpc("HashKV", revision=old["revision"])
 
 
-def test_a_revision_changes_a_key_once(rpc: Grpc) -> None:
+def test_txn_that_puts_and_deletes_same_key_is_rejected(rpc: Grpc) -> None:
     put = {"request_put": {"key": b"k"}}
     delete = {"request_delete_range": {"key": b"k"}}
-    nested = [{"request_txn": {"success": [each]}} for each in (put, delete)]
+    nested = [{"request_txn": {"success": [operation]}} for operation in (put, delete)]
     for operations in ([{"request_delete_range": ALL}, put], nested):
         with fails("INVALID_ARGUMENT", "duplicate key"):
             rpc("Txn", success=operations)
 
 
 @pytest.mark.parametrize("node", [{"max_key_bytes": MAX_KEY_BYTES}], indirect=True)
-def test_the_longest_key_fits_into_a_url(gateway: Server, rpc: Grpc) -> None:
+def test_maximum_length_key_is_readable_through_rest_url(gateway: Server, rpc: Grpc) -> None:
     key = b"\xff" * MAX_KEY_BYTES
     rpc("Put", key=key, value=b"v")
     assert gateway.send(f"/v1/kv/{quote(key)}", method="GET") == (200, "v")
 
 
-def test_a_quiet_watch_reports_progress_with_each_heartbeat(node: RestNode, rpc: Grpc) -> None:
+def test_idle_watch_reports_progress_on_each_heartbeat(node: RestNode, rpc: Grpc) -> None:
     stream = rpc.stream("Watch", {"create_request": {"key": b"k", "progress_notify": True}})
     assert next(stream).created
     for _ in range(2):
@@ -62,49 +65,53 @@ def test_a_quiet_watch_reports_progress_with_each_heartbeat(node: RestNode, rpc:
         assert next(stream).header.revision == revision
 
 
-def test_the_cluster_names_a_new_member(node: RestNode, rpc: Grpc) -> None:
+def test_member_add_generates_node_id(node: RestNode, rpc: Grpc) -> None:
     rpc("MemberAdd", peerURLs=["http://127.0.0.1:9004"])
     ((change, _),) = node.service.changes
     assert re.fullmatch("n[0-9a-f]{8}", change.node)
 
 
 @pytest.mark.parametrize("header", [{"Origin": "https://example.com"}, {"Host": "example.com"}])
-def test_web_pages_cannot_write(node: RestNode, header: dict[str, str]) -> None:
+def test_gateway_rejects_write_with_foreign_origin_or_host_header(
+    node: RestNode, header: dict[str, str]
+) -> None:
     with closing(HTTPConnection("127.0.0.1", node.port)) as client:
         client.request("POST", "/v3/kv/put", '{"key": "aw=="}', header | {"Content-Type": "application/json"})
         assert "--allow-" in json.load(client.getresponse())["message"]
     assert not len(node.store)
 
 
-def test_what_is_not_served(gateway: Server, rpc: Grpc) -> None:
+def test_v2_api_and_downgrade_are_not_served(gateway: Server, rpc: Grpc) -> None:
     assert gateway.send("/v2/keys", method="GET")[0] == 404
     with fails("UNIMPLEMENTED", "Downgrade"):
         rpc.channel.unary_unary("/etcdserverpb.Maintenance/Downgrade")(b"")
 
 
-def test_an_alarm_stops_only_etcds_api(gateway: Server, rpc: Grpc) -> None:
+def test_nospace_alarm_blocks_etcd_puts_but_not_rest_puts(gateway: Server, rpc: Grpc) -> None:
     rpc("Alarm", action="ACTIVATE", alarm="NOSPACE")
     with fails("RESOURCE_EXHAUSTED", "space exceeded"):
         rpc("Put", key=b"k")
     assert gateway.send("/v1/kv/k", "v", "PUT")[0] == 201
 
 
-def test_locks_of_rest_are_separate_and_take_revisions(gateway: Server, rpc: Grpc) -> None:
+def test_rest_lock_is_invisible_to_etcd_api_but_consumes_revision(gateway: Server, rpc: Grpc) -> None:
     stream = rpc.stream("Watch", {"create_request": ALL})
     assert next(stream).header.revision == 1
     assert gateway.send("/v1/locks/job", {"ttl": 600})[0] < 300
     key = rpc("Lock", name=b"job").key
-    assert [(each.kv.key, each.kv.mod_revision) for each in next(stream).events] == [(key, 3)]
+    assert [(event.kv.key, event.kv.mod_revision) for event in next(stream).events] == [(key, 3)]
 
 
-def test_a_role_has_each_range_once(rpc: Grpc) -> None:
+def test_granting_equivalent_range_replaces_existing_permission(rpc: Grpc) -> None:
     rpc("RoleAdd", name="r")
     rpc("RoleGrantPermission", name="r", perm={"key": b"k"})
     rpc("RoleGrantPermission", name="r", perm={"permType": 1, "key": b"k", "range_end": b"k\0"})
-    assert [(each.permType, each.range_end) for each in rpc("RoleGet", role="r").perm] == [(1, b"")]
+    assert [(permission.permType, permission.range_end) for permission in rpc("RoleGet", role="r").perm] == [
+        (1, b"")
+    ]
 
 
-def test_requests_that_change_nothing(rpc: Grpc) -> None:
+def test_repeated_compact_at_zero_succeeds_and_campaign_returns_current_revision(rpc: Grpc) -> None:
     rpc("LeaseGrant", ID=1, TTL=60)
     for value in (b"first", b"second"):
         rpc("Compact", revision=0)
@@ -112,6 +119,6 @@ def test_requests_that_change_nothing(rpc: Grpc) -> None:
         assert revision == rpc("Range", key=b"k").header.revision
 
 
-def test_an_invalid_unlock(rpc: Grpc) -> None:
+def test_unlock_without_key_fails_with_invalid_argument(rpc: Grpc) -> None:
     with fails("INVALID_ARGUMENT", "key is not provided"):
         rpc("Unlock")

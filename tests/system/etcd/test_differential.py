@@ -1,4 +1,4 @@
-"""Random sequences of gRPC calls get the same responses and events from raftkv as from etcd.
+"""Differential tests: random gRPC calls must get the same responses and events from raftkv and etcd.
 
 A seed always gives the same sequence, and ``RAFTKV_TEST_SCALE`` adds seeds. The sequences leave out what
 ``test_differences.py`` covers, and what etcd has changed between 3.5.1 and 3.6.
@@ -24,11 +24,13 @@ MANY = {"key": b"many/", "range_end": b"many0"}
 LEASES = (7, 8, (1 << 63) - 2)  # when etcd 3.5.1 restarts, it loses negative ids and the largest one
 USERS = ("ada@example.com", "system:node:" + "b" * 200)
 ROLES = ("app", "Zoë's team/~ops")
-MAX_OPERATIONS, MAX_REQUEST_BYTES = 128, 3 << 19  # etcd's defaults
+# etcd's defaults.
+MAX_OPERATIONS = 128
+MAX_REQUEST_BYTES = 3 << 19
 
 
 class Sequence(Workload):
-    """Each public method is a step."""
+    """A random workload that runs against both servers. Each public method is a step."""
 
     def __init__(self, seed: int, both: Both) -> None:
         super().__init__(seed, LEASES)
@@ -43,7 +45,7 @@ class Sequence(Workload):
             self._call("UserGrantRole", {"user": name, "role": role})
 
     def run(self, counts: dict[Callable[[], object], int]) -> None:
-        """Take each step so many times, in random order."""
+        """Run each step the given number of times, in random order."""
         steps = [step for step, count in counts.items() for _ in range(count)]
         self.random.shuffle(steps)
         for step in steps:
@@ -68,7 +70,7 @@ class Sequence(Workload):
         self._call("LeaseTimeToLive", {"ID": self.random.choice(LEASES), **self._some(0.7, keys=True)})
 
     def compact(self, revision: int = 0) -> None:
-        # etcd ends watches that haven't caught up. They do so all together, so this waits for a new one.
+        # etcd cancels watches that haven't caught up. All watches catch up together, so wait for a new one.
         self._call("Put", {"key": KEYS[0]})
         self._watch({"key": KEYS[0], "start_revision": self._both.revision, "watch_id": 1000})
         self._both.watch("root", cancel_request={"watch_id": 1000})
@@ -117,10 +119,10 @@ class Sequence(Workload):
         self._call("DeleteRange", {"key": key, "prev_kv": True})
 
     def large_page(self) -> None:
-        """A response that is sent in parts, also of an old revision."""
+        """Request responses large enough to be sent in chunks, including one at an old revision."""
         self._end_watches()
-        for at in range(12):
-            self._call("Put", {"key": MANY["key"] + b"%d" % at, "value": self.random.randbytes(1 << 20)})
+        for number in range(12):
+            self._call("Put", {"key": MANY["key"] + b"%d" % number, "value": self.random.randbytes(1 << 20)})
         query = MANY | self._some(0.5, limit=10, sort_order="DESCEND", sort_target=self.random.choice([3, 4]))
         delete = MANY | self._some(0.5, prev_kv=True)
         operations = [{"request_range": query}, {"request_delete_range": delete}]
@@ -130,7 +132,7 @@ class Sequence(Workload):
         self.compact(self._both.revision)
 
     def wide_transaction(self) -> None:
-        """With as many comparisons and ranges as etcd allows, at one level or at two."""
+        """Send a flat or nested transaction with as many comparisons and ranges as etcd allows."""
         count, nested = self.random.choice([(MAX_OPERATIONS, 0), (MAX_OPERATIONS - 4, 4)])
 
         def txn() -> Fields:
@@ -144,13 +146,13 @@ class Sequence(Workload):
         assert self._call("Txn", outer if nested else txn())
 
     def many_keys(self, count: int, key_bytes: int, value_bytes: int) -> None:
-        """Write, read and delete them."""
+        """Write, read and delete ``count`` keys."""
         lease = self.random.choice([0, 99, 99])
         keys = [MANY["key"] + self.random.randbytes(key_bytes) for _ in range(count)]
         self._call("LeaseGrant", {"ID": 99, "TTL": 1000})
-        for at in range(0, count, MAX_OPERATIONS):
+        for offset in range(0, count, MAX_OPERATIONS):
             put = {"value": self.random.randbytes(value_bytes), "lease": lease}
-            puts = [{"request_put": put | {"key": key}} for key in keys[at : at + MAX_OPERATIONS]]
+            puts = [{"request_put": put | {"key": key}} for key in keys[offset : offset + MAX_OPERATIONS]]
             assert self._call("Txn", {"success": puts})
         written = self._both.revision
         self._call("Range", MANY | self._some(0.5, limit=count - 1, sort_order="DESCEND"))
@@ -218,7 +220,7 @@ class Sequence(Workload):
             (1, "UserGet", {"name": user}),
             *[(1.0, name, {}) for name in ("UserList", "RoleList", "AuthStatus")],
         ]
-        _, name, request = self.random.choices(calls, [each[0] for each in calls])[0]
+        _, name, request = self.random.choices(calls, [call[0] for call in calls])[0]
         self._call(name, request, self.random.choice(["root"] * 9 + [USERS[0]]))
 
     def request_of_user(self) -> None:
@@ -230,7 +232,8 @@ class Sequence(Workload):
             ("DeleteRange", self._keys() | self._some(0.3, prev_kv=True)),
             ("Txn", self._some(0.6, compare=[self._keys()], **branches)),
         ]
-        (name, request), user = self.random.choice(calls), self.random.choice([*USERS * 4, "stranger"])
+        name, request = self.random.choice(calls)
+        user = self.random.choice([*USERS * 4, "stranger"])
         self._call(name, request, user if request else USERS[0])
 
     def watch_of_user(self) -> None:
@@ -240,7 +243,7 @@ class Sequence(Workload):
         self._both.watch(user, cancel_request={"watch_id": 1})
 
 
-def test_watches_around_a_compaction_that_is_in_a_snapshot(tmp_path: Path) -> None:
+def test_watches_near_compacted_revision_match_etcd_after_restart_from_snapshot(tmp_path: Path) -> None:
     with both_servers(tmp_path) as both:
         for _ in range(5):
             both.call("Put", {"key": b"k"})
@@ -253,7 +256,7 @@ def test_watches_around_a_compaction_that_is_in_a_snapshot(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("seed", range(scaled(1)))
-def test_random_sequences(tmp_path: Path, seed: int) -> None:
+def test_random_grpc_calls_get_same_responses_and_events_as_etcd(tmp_path: Path, seed: int) -> None:
     with both_servers(tmp_path) as both:
         steps = Sequence(seed, both)
         for _ in range(2):  # without credentials, and with them

@@ -1,4 +1,4 @@
-"""etcdctl 3.4 and 3.5 print the same with raftkv as with etcd 3.5. The commands are in etcdctl.sh."""
+"""Tests that etcdctl 3.4 and 3.5 print the same for raftkv as for etcd 3.5, running etcdctl.sh."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ IGNORED = {
 
 
 @pytest.mark.parametrize("version", ["3.4", "3.5"])
-def test_same_output(tmp_path: Path, version: str) -> None:
+def test_etcdctl_prints_same_output_for_raftkv_and_etcd(tmp_path: Path, version: str) -> None:
     outputs = []
     for start in (etcd, raftkv):
         (directory := tmp_path / start.__name__).mkdir()

@@ -1,4 +1,4 @@
-"""The JSON gateway answers with the same bytes as that of etcd 3.5, except for ids."""
+"""Tests that the JSON gateway's responses match those of etcd 3.5 byte for byte, except for IDs."""
 
 from __future__ import annotations
 
@@ -46,15 +46,18 @@ REQUESTS: list[tuple[Any, ...]] = [
         for text in ("", "{", "[]", "null", "nope", "x", "{x}", '{"a" 1}', '{"key":"YQ=="} x')
     ],
     *[(f"kv/{name}", {}) for name in ("put", "deleterange", "txn")],
-    *[("kv/txn", {"success": each}) for each in ([{}], [PUT, PUT], [PUT] * 5001, 1)],
+    *[("kv/txn", {"success": operations}) for operations in ([{}], [PUT, PUT], [PUT] * 5001, 1)],
     ("kv/txn", {"success": [{"request_txn": {"success": [PUT], "failure": [PUT]}}]}),
     *[
-        ("kv/txn", {"compare": [each]})
-        for each in ({}, {"key": b"a", "target": 9}, {"key": b"a", "result": 9})
+        ("kv/txn", {"compare": [comparison]})
+        for comparison in ({}, {"key": b"a", "target": 9}, {"key": b"a", "result": 9})
     ],
     *[("kv/put", {"key": b"large", "value": bytes(size)}) for size in (1_500_000, 1_600_000, 2_200_000)],
     ("kv/txn", {"success": [{"request_txn": {"success": [{"request_range": ALL}] * 2}}, PUT]}),
-    *[("lease/grant", {"ID": 80 + at, "TTL": ttl}) for at, ttl in enumerate((9_000_000_000, 9_000_000_001))],
+    *[
+        ("lease/grant", {"ID": 80 + number, "TTL": ttl})
+        for number, ttl in enumerate((9_000_000_000, 9_000_000_001))
+    ],
     ("kv/lease/leases", {}),
     *[("lease/grant", {"ID": 90 + ttl, "TTL": ttl}) for ttl in (-1, 0, 1)],
     ("lease/keepalive", '{"ID":75} {"ID":"1"}\n{"ID":75}'),
@@ -63,9 +66,9 @@ REQUESTS: list[tuple[Any, ...]] = [
     ("maintenance/defragment", {}),
     ("/health", "", "GET"),
     *[
-        each
+        request
         for action in ("ACTIVATE", "GET", "DEACTIVATE", "DEACTIVATE")
-        for each in (
+        for request in (
             ("maintenance/alarm", {"action": action, "alarm": "NOSPACE", "memberID": 5}),
             ("kv/put", {"key": b"a"}),
             ("kv/txn", {"success": [PUT]}),
@@ -93,26 +96,26 @@ def both(tmp_path: Path) -> Iterator[Pair]:
         yield ours, theirs
 
 
-def test_unusual_requests(both: Pair) -> None:
-    results = [(request, *(each.send(*request) for each in both)) for request in REQUESTS]
-    different = [str(part)[:300] for each in results if each[1] != each[2] for part in each]
+def test_malformed_and_edge_case_requests_get_same_responses_as_etcd(both: Pair) -> None:
+    results = [(request, *(server.send(*request) for server in both)) for request in REQUESTS]
+    different = [str(part)[:300] for result in results if result[1] != result[2] for part in result]
     assert not different, "\n".join(different)
 
 
 @pytest.mark.deep
 @pytest.mark.parametrize("seed", [1, 2])
-def test_random_requests(both: Pair, seed: int) -> None:
+def test_random_json_requests_get_same_responses_and_hashes_as_etcd(both: Pair, seed: int) -> None:
     workload = Workload(seed)
     for step in range(1500):
         request = workload.request()
-        ours, theirs = (each.send(*request) for each in both)
+        ours, theirs = (server.send(*request) for server in both)
         assert ours == theirs, request
         workload.revision = max([workload.revision, *map(int, re.findall(r'"revision":"(\d+)', ours[1]))])
         if step % 100 == 0:
             assert both[0].hash() == both[1].hash()
 
 
-async def test_watch_over_websocket(both: Pair) -> None:
+async def test_websocket_watch_sends_same_messages_as_etcd(both: Pair) -> None:
     def create(**fields: Any) -> tuple[str, Any]:
         return "", {"create_request": fields}
 
@@ -136,26 +139,26 @@ async def test_watch_over_websocket(both: Pair) -> None:
     ]
 
     async def messages(server: Server) -> list[list[str]]:
-        found = []
+        received = []
         async with aiohttp.ClientSession() as session, session.ws_connect(f"{server.url}/v3/watch") as socket:
             for (path, body), count in steps:
                 server.call(path, **body) if path else await socket.send_str(encoded(body).decode())
-                found.append(
+                received.append(
                     sorted([without_ids(await socket.receive_str(timeout=DEADLINE_S)) for _ in range(count)])
                 )
-        return found
+        return received
 
     assert await messages(both[0]) == await messages(both[1])
 
 
-def test_several_watches_in_one_body(both: Pair) -> None:
+def test_multiple_watch_requests_in_single_body_get_same_chunks_as_etcd(both: Pair) -> None:
     body = '{"create_request":{"key":"YQ==","x":"}\\""}}\n{"create_request":{"key":"Yg=="}}'
     body += ' {"cancel_request":{}}'
 
     def lines(server: Server) -> list[str]:
         with server.open("watch", body) as response:
-            found = [response.read1() for _ in range(3)]  # chunks
+            chunks = [response.read1() for _ in range(3)]
             server.call("kv/put", key=b"b")
-            return [without_ids(each.decode()) for each in (*found, response.read1())]
+            return [without_ids(chunk.decode()) for chunk in (*chunks, response.read1())]
 
     assert lines(both[0]) == lines(both[1])

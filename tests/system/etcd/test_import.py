@@ -1,4 +1,4 @@
-"""``raftkv import``: afterwards, raftkv has the same checksum as etcd. And the way back."""
+"""Tests for migrating from etcd with ``raftkv import``, and back with a snapshot."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.waiting import DEADLINE_S, block_until
 
 
 def fill(server: Server, seed: int) -> None:
-    """Also with keys that aren't sorted within their revision, and a revision that is larger than a part."""
+    """Write test data, including keys unsorted within a revision and a revision larger than one batch."""
     for prefix in (b"kept", b"gone1", b"gone2"):
         puts = [{"request_put": {"key": b"x/%b/%d/%d" % (prefix, seed, -at)}} for at in range(2500)]
         assert server.call("kv/txn", success=puts)["succeeded"]
@@ -37,7 +37,7 @@ def fill(server: Server, seed: int) -> None:
     workload = Workload(seed)
     for _ in range(200):
         path, body = workload.request(compacts=False)
-        if "xff\\xff" not in str(body):  # a deletion of these keys, too
+        if "xff\\xff" not in str(body):  # skip requests that could delete the keys above
             server.call(path, **body)
 
 
@@ -47,7 +47,7 @@ def following(source: Server, endpoints: str, *options: str) -> Iterator[subproc
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         try:
             assert process.stdout is not None
-            line = next(each for each in process.stdout if not each.startswith("Warning: "))
+            line = next(text for text in process.stdout if not text.startswith("Warning: "))
             assert "Following etcd" in line, line
             yield process
         finally:
@@ -62,7 +62,7 @@ def switch_over(process: subprocess.Popen[str]) -> None:
 
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.deep
-def test_snapshot_there_and_back(tmp_path: Path, version: str) -> None:
+def test_snapshot_round_trip_between_etcd_and_raftkv_preserves_content(tmp_path: Path, version: str) -> None:
     file = tmp_path / "etcd.db"
     back = tmp_path / "raftkv.db"
     budget = "--work-budget=64000"  # for the transactions of ``fill``
@@ -71,14 +71,14 @@ def test_snapshot_there_and_back(tmp_path: Path, version: str) -> None:
         old.call("kv/compaction", revision=revision_of(old) - 10, physical=True)
         fill(old, 2)
         old.etcdctl("snapshot", "save", str(file))
-        assert (done := run_import(new, "etcd-snapshot", file)).returncode == 0, done.stderr
+        assert (result := run_import(new, "etcd-snapshot", file)).returncode == 0, result.stderr
         assert content(new) == content(old)
         assert "is in use" in run_import(new, "etcd-snapshot", file).stderr
-        for each in (old, new):
-            fill(each, 3)
+        for server in (old, new):
+            fill(server, 3)
             for lease in LEASES:  # see findings/etcd-restart-loses-leases.sh
-                each.call("lease/revoke", ID=lease)
-            each.call("lease/grant", ID=8, TTL=500)
+                server.call("lease/revoke", ID=lease)
+            server.call("lease/grant", ID=8, TTL=500)
         assert content(new) == (expected := content(old))
         new.etcdctl("snapshot", "save", str(back))
     with raftkv(tmp_path / "third") as third:
@@ -92,7 +92,7 @@ def test_snapshot_there_and_back(tmp_path: Path, version: str) -> None:
 
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.deep
-def test_following_survives_the_leader(tmp_path: Path, version: str) -> None:
+def test_live_import_matches_source_after_leader_crash(tmp_path: Path, version: str) -> None:
     with etcd(tmp_path / "old", version) as old, LocalCluster(directory=tmp_path / "new") as cluster:
         fill(old, 1)
         with following(old, cluster.endpoints) as process:
@@ -115,17 +115,17 @@ def test_following_survives_the_leader(tmp_path: Path, version: str) -> None:
 
 
 @pytest.mark.deep
-def test_a_key_that_is_too_long_is_named(tmp_path: Path) -> None:
+def test_import_fails_and_identifies_oversized_key(tmp_path: Path) -> None:
     with etcd(tmp_path / "old") as old, raftkv(tmp_path / "new") as new:
         old.call("kv/put", key=b"long/" + b"k" * 5_000)
-        refused = run_import(new, "etcd", old.url)
-        assert refused.returncode == 1
-        assert "909 bytes over the limit of 4.0 KiB. It begins with 'long/kkk" in refused.stderr
-        assert "--max-key-bytes" in refused.stderr
+        result = run_import(new, "etcd", old.url)
+        assert result.returncode == 1
+        assert "909 bytes over the limit of 4.0 KiB. It begins with 'long/kkk" in result.stderr
+        assert "--max-key-bytes" in result.stderr
 
 
 @pytest.mark.deep
-def test_interrupted_imports(tmp_path: Path) -> None:
+def test_interrupted_import_resumes_and_blocks_writes_until_finished(tmp_path: Path) -> None:
     with etcd(tmp_path / "old") as old, raftkv(tmp_path / "new") as new:
         for seed in (1, 2):
             fill(old, seed)
@@ -138,14 +138,14 @@ def test_interrupted_imports(tmp_path: Path) -> None:
 
 
 @pytest.mark.deep
-def test_users_keep_their_passwords_and_permissions(tmp_path: Path) -> None:
+def test_imported_users_keep_passwords_and_permissions(tmp_path: Path) -> None:
     root = "--user=root:secret"
     with etcd(tmp_path / "old") as old, raftkv(tmp_path / "new") as new:
         for line in ("put a 1", "del a", "compaction 3", "user add root:secret", "auth enable"):
             old.etcdctl(*line.split())
         assert "--etcd-user" in run_import(new, "etcd", old.url).stderr
         with following(old, new.url, "--etcd-user", "root:secret") as process:
-            assert revision_of(new) == 3  # no key says so
+            assert revision_of(new) == 3  # although no remaining key has this revision
             for line in (
                 f"user add ada:{'x' * 80}",
                 "role add app",
@@ -164,9 +164,10 @@ def test_users_keep_their_passwords_and_permissions(tmp_path: Path) -> None:
         assert [new.call("kv/put", key=key).get("code") for key in (b"a", b"b")] == [None, 7]
 
 
-def test_from_an_etcd_with_certificate_users(tmp_path: Path) -> None:
-    """Its JSON gateway would reject their certificates."""
-    (ca, cert, key), (plain, secure, peer) = node_files(), reserve_ports(3)
+def test_import_authenticates_to_etcd_with_root_client_certificate(tmp_path: Path) -> None:
+    """etcd's JSON gateway would reject these users' certificates."""
+    ca, cert, key = node_files()
+    plain, secure, peer = reserve_ports(3)
     old = Server(plain)
     url = f"https://127.0.0.1:{secure}"
     options = (
@@ -188,9 +189,9 @@ def test_from_an_etcd_with_certificate_users(tmp_path: Path) -> None:
                 old.etcdctl(*line.split())
             with raftkv(tmp_path / "new") as new:
                 assert "with the role root" in run_import(new, "etcd", url, *as_user("ada")).stderr
-                done = run_import(new, "etcd", url, "--no-follow", *as_user("root"))
-                assert done.returncode == 0, done.stderr
-                assert "etcd requires client certificates" in done.stderr
+                result = run_import(new, "etcd", url, "--no-follow", *as_user("root"))
+                assert result.returncode == 0, result.stderr
+                assert "etcd requires client certificates" in result.stderr
                 assert new.hash("--user=root:secret") == old.hash("--user=root:secret")
                 assert new.etcdctl("--user=root:secret", "user", "list").split() == ["ada", "root"]
         finally:
@@ -201,10 +202,10 @@ def test_from_an_etcd_with_certificate_users(tmp_path: Path) -> None:
     ("source_requires", "all_require", "warns"),
     spread_rows([(True, False, True), (True, True, False), (False, False, False)], 3),
 )
-async def test_one_node_that_requires_no_certificate_is_enough(
+async def test_import_warns_if_source_requires_client_certs_but_any_target_node_does_not(
     tmp_path: Path, source_requires: bool, all_require: bool, warns: bool
 ) -> None:
-    """The source is a raftkv, whose API is etcd's."""
+    """A raftkv node stands in for etcd as the source."""
     source = replace(*requiring(tmp_path / "source"), client_cert_auth=source_requires)
     first, second = requiring(tmp_path / "copy", 2)
     _, cert, key = user_files()
@@ -212,7 +213,7 @@ async def test_one_node_that_requires_no_certificate_is_enough(
     options = [f"--{prefix}{name}={path}" for prefix in ("", "etcd-") for name, path in files.items()]
     async with AsyncExitStack() as stack:
         configs = (source, first, replace(second, client_cert_auth=all_require))
-        nodes = [await stack.enter_async_context(Node(each)) for each in configs]
+        nodes = [await stack.enter_async_context(Node(config)) for config in configs]
         for node in nodes:
             async with node.client(timeout=DEADLINE_S) as client:
                 await client.ready(timeout=DEADLINE_S)

@@ -1,4 +1,4 @@
-"""Responses that are too large to be made, kept or copied at once have the same content as small ones."""
+"""Tests for the content and memory use of etcd API responses that are too large to build in one piece."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ with_little_memory = pytest.mark.parametrize("node", [{"max_buffer_bytes": 2 * M
 
 def fill(node: RestNode, values: list[bytes]) -> list[tuple[bytes, bytes]]:
     puts = [(b"k%d" % number, value) for number, value in enumerate(values)]
-    for at in range(0, len(puts), 1_000):
-        node.run(node.service.propose(encode_puts(puts[at : at + 1_000])))
+    for offset in range(0, len(puts), 1_000):
+        node.run(node.service.propose(encode_puts(puts[offset : offset + 1_000])))
     return sorted(puts)
 
 
@@ -47,40 +47,40 @@ def fill(node: RestNode, values: list[bytes]) -> list[tuple[bytes, bytes]]:
         {"sort_target": "MOD", "sort_order": "DESCEND", "limit": 5},
     ],
 )
-def test_a_range_that_is_larger_than_the_byte_budget(
+def test_range_over_memory_budget_is_complete_via_grpc_txn_json_and_stream(
     node: RestNode, gateway: Server, rpc: Grpc, query: dict[str, Any]
 ) -> None:
     sizes = 0, 1, 127, 128, 15_000
-    puts = fill(node, [bytes(sizes[at % 5]) + bytes([at % 7]) * (at % 3) for at in range(1_200)])
+    puts = fill(node, [bytes(sizes[n % 5]) + bytes([n % 7]) * (n % 3) for n in range(1_200)])
     stored = rpc("Range", **ALL).kvs
-    assert [(each.key, each.value) for each in stored] == puts
+    assert [(item.key, item.value) for item in stored] == puts
     expected = sorted(
-        (each for each in stored if each.mod_revision >= query.get("min_mod_revision", 0)),
+        (item for item in stored if item.mod_revision >= query.get("min_mod_revision", 0)),
         key=attrgetter(COLUMNS[query.get("sort_target", "KEY")]),
         reverse=query.get("sort_order") == "DESCEND",
     )[: query.get("limit")]
-    for each in expected if "keys_only" in query else ():
-        each.value = b""
+    for item in expected if "keys_only" in query else ():
+        item.value = b""
 
-    found = rpc("Range", **ALL, **query)
-    assert (list(found.kvs), found.count, found.more) == (expected, len(puts), "limit" in query)
+    response = rpc("Range", **ALL, **query)
+    assert (list(response.kvs), response.count, response.more) == (expected, len(puts), "limit" in query)
     (outer,) = rpc("Txn", success=[{"request_txn": {"success": [{"request_range": ALL | query}]}}]).responses
-    assert outer.response_txn.responses[0].response_range.kvs == found.kvs
+    assert outer.response_txn.responses[0].response_range.kvs == response.kvs
     in_json = gateway.call("kv/range", **ALL, **query)["kvs"]
-    assert [(b64decode(each["key"]), b64decode(each.get("value", ""))) for each in in_json] == [
-        (each.key, each.value) for each in expected
+    assert [(b64decode(item["key"]), b64decode(item.get("value", ""))) for item in in_json] == [
+        (item.key, item.value) for item in expected
     ]
 
-    chunks = [each.range_response for each in rpc.stream("RangeStream", ALL | query)]
-    merged = type(found)()
+    chunks = [message.range_response for message in rpc.stream("RangeStream", ALL | query)]
+    merged = type(response)()
     for chunk in chunks:
         assert not any((merged.HasField("header"), merged.more, merged.count)), "only the last one has them"
         assert chunk.ByteSize() < MIB
         merged.MergeFrom(chunk)
-    assert merged == found
+    assert merged == response
 
 
-def test_a_small_range_is_one_chunk(node: RestNode, rpc: Grpc) -> None:
+def test_range_stream_returns_small_range_in_single_chunk(node: RestNode, rpc: Grpc) -> None:
     fill(node, [b"a", b"b"])
     for query in (ALL, ALL | {"count_only": True}, ALL | {"revision": 2}, {"key": b"k0"}, {"key": b"none"}):
         assert rpc("RangeStream", **query).range_response == rpc("Range", **query)
@@ -90,11 +90,13 @@ def test_a_small_range_is_one_chunk(node: RestNode, rpc: Grpc) -> None:
 
 @with_little_memory
 @pytest.mark.parametrize("ranges", [[ALL], [{"key": b"k0"}] * 200], ids=["range", "keys"])
-def test_a_response_is_not_in_memory_at_once(node: RestNode, gateway: Server, ranges: list[Any]) -> None:
+def test_large_txn_response_is_streamed_with_bounded_memory(
+    node: RestNode, gateway: Server, ranges: list[Any]
+) -> None:
     fill(node, [bytes(150_000)] * 200)
     tracemalloc.start()
     try:
-        with gateway.open("kv/txn", {"success": [{"request_range": each} for each in ranges]}) as response:
+        with gateway.open("kv/txn", {"success": [{"request_range": span} for span in ranges]}) as response:
             assert sum(map(len, iter(lambda: response.read(1 << 16), b""))) > 40_000_000
         assert tracemalloc.get_traced_memory()[1] < 8 * MIB
     finally:
@@ -102,10 +104,10 @@ def test_a_response_is_not_in_memory_at_once(node: RestNode, gateway: Server, ra
 
 
 @pytest.mark.parametrize("over_grpc", [False, True])
-def test_a_client_that_reads_a_part_is_no_longer_stalled(
+def test_stall_record_is_cleared_when_client_resumes_reading(
     node: RestNode, monkeypatch: pytest.MonkeyPatch, over_grpc: bool
 ) -> None:
-    """Each check may find as many unread bytes as the one before, but they are other ones."""
+    """Two checks may see the same number of unread bytes even though the client is making progress."""
     monkeypatch.setattr(connection_limits, "_CHECK_INTERVAL_S", 3600)
     fill(node, [bytes(150_000)] * 200)
     clients = node._server.connections
@@ -125,37 +127,39 @@ def test_a_client_that_reads_a_part_is_no_longer_stalled(
         assert not clients._stalls
 
 
-def test_a_response_outlasts_writes_and_a_compaction(node: RestNode, gateway: Server, rpc: Grpc) -> None:
+def test_in_flight_range_response_is_unaffected_by_delete_and_compaction(
+    node: RestNode, gateway: Server, rpc: Grpc
+) -> None:
     puts = fill(node, [bytes(150_000)] * 200)
     with gateway.open("kv/range", ALL) as response:
         rpc("Compact", revision=rpc("DeleteRange", **ALL).header.revision)
-        found = msgspec.json.decode(response.read())["kvs"]
-    assert [(b64decode(each["key"]), b64decode(each["value"])) for each in found] == puts
+        items = msgspec.json.decode(response.read())["kvs"]
+    assert [(b64decode(item["key"]), b64decode(item["value"])) for item in items] == puts
 
 
 @with_little_memory
-def test_deleted_values_that_the_history_has_cost_no_memory(
+def test_deleted_values_still_in_history_do_not_count_against_memory_budget(
     node: RestNode, rpc: Grpc, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(row_memory, "_MIN_RECOUNT_INTERVAL_S", 0)
     monkeypatch.setattr(row_memory, "_RECOUNT_INTERVAL_PER_PAGE_S", 0)
     puts = fill(node, [bytes(150_000)] * 200)
     revision = rpc("DeleteRange", **ALL).header.revision - 1
-    assert [(each.key, each.value) for each in rpc("Range", **ALL, revision=revision).kvs] == puts
+    assert [(item.key, item.value) for item in rpc("Range", **ALL, revision=revision).kvs] == puts
 
 
 @with_little_memory
-def test_the_keys_of_a_large_lease_are_listed(gateway: Server, rpc: Grpc) -> None:
+def test_lease_time_to_live_lists_all_keys_of_large_lease(gateway: Server, rpc: Grpc) -> None:
     rpc("LeaseGrant", ID=1, TTL=600)
     keys = [b"\0%05d" % number for number in range(8_000)]
-    for some in (keys[:4_000], keys[4_000:]):
-        rpc("Txn", success=[{"request_put": {"key": key, "lease": 1}} for key in some])
+    for batch in (keys[:4_000], keys[4_000:]):
+        rpc("Txn", success=[{"request_put": {"key": key, "lease": 1}} for key in batch])
     assert rpc("LeaseTimeToLive", ID=1, keys=True).keys == keys
     assert list(map(b64decode, gateway.call("lease/timetolive", ID=1, keys=True)["keys"])) == keys
 
 
 @with_little_memory
-def test_a_slow_client_cannot_keep_replaced_values_in_memory(
+def test_slow_response_is_aborted_when_it_pins_too_many_compacted_values(
     node: RestNode, gateway: Server, rpc: Grpc, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(row_memory, "_MIN_RECOUNT_INTERVAL_S", 0.01)
@@ -171,7 +175,7 @@ def test_a_slow_client_cannot_keep_replaced_values_in_memory(
 
 @with_little_memory
 @pytest.mark.parametrize("transport", ["chunks", "websocket"])
-async def test_a_revision_with_large_previous_values_is_one_message(
+async def test_json_watch_sends_revision_with_large_previous_values_as_single_message(
     gateway: Server, rpc: Grpc, transport: str
 ) -> None:
     values = [bytes([number]) * 200_000 for number in range(10)]
@@ -192,23 +196,28 @@ async def test_a_revision_with_large_previous_values_is_one_message(
                     data, is_end = await response.content.readchunk()
                     chunks[-1:] = [chunks[-1] + data, *[b""] * is_end]
                 message = msgspec.json.decode(chunks[1])
-    assert [b64decode(each["prev_kv"]["value"]) for each in message["result"]["events"]] == values
+    assert [b64decode(event["prev_kv"]["value"]) for event in message["result"]["events"]] == values
 
 
 @with_little_memory
-def test_watches_get_all_changes_of_a_large_revision(node: RestNode, gateway: Server, rpc: Grpc) -> None:
+def test_grpc_and_rest_watches_deliver_all_events_of_large_revision(
+    node: RestNode, gateway: Server, rpc: Grpc
+) -> None:
     puts = fill(node, [bytes(500)] * 5_000)
     node.store.commit(dict.fromkeys(key for key, _ in puts))
     revision = node.store.revision
     for fragment in (False, True):
         request = ALL | {"start_revision": revision, "prev_kv": True, "fragment": fragment}
         stream = rpc.stream("Watch", {"create_request": request})
-        _, *messages = next(stream), next(stream)
+        next(stream)
+        messages = [next(stream)]
         while messages[-1].fragment:
             messages.append(next(stream))
         assert (len(messages) > 1) == fragment
-        assert [(event.kv.key, event.prev_kv.value) for each in messages for event in each.events] == puts
+        assert [
+            (event.kv.key, event.prev_kv.value) for message in messages for event in message.events
+        ] == puts
     with gateway.open(f"/v1/watch?prefix=&from={revision}", method="GET") as response:
         ids = (line.split()[1].decode() for line in response if line.startswith(b"id: "))
-        expected = [str(revision - 1), *(f"{revision}.{at}" for at in range(1, len(puts))), str(revision)]
+        expected = [str(revision - 1), *(f"{revision}.{n}" for n in range(1, len(puts))), str(revision)]
         assert [next(ids) for _ in expected] == expected

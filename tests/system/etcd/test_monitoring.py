@@ -1,4 +1,4 @@
-"""How an operator who comes from etcd monitors a node: alarms, etcd's metrics, and a port for both."""
+"""Tests for etcd-compatible monitoring: alarms, etcd's metrics, and the ``--metrics-listen`` port."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ from tests.support.waiting import DEADLINE_S, block_until
 REMEDY = "etcdctl alarm disarm"
 
 
-def test_an_alarm_is_shown_until_it_is_disarmed(tmp_path: Path) -> None:
+def test_nospace_alarm_appears_in_status_and_metrics_until_disarmed(tmp_path: Path) -> None:
     monitoring = Server(*reserve_ports(1))
     with raftkv(tmp_path, "--quota-bytes=100000", f"--metrics-listen=127.0.0.1:{monitoring.port}") as server:
 
-        def shown() -> tuple[bool, bool]:
+        def alarm_visibility() -> tuple[bool, bool]:
             status = CliRunner().invoke(main, ["status", f"--endpoints={server.url}"])
             _, metrics = monitoring.send("/metrics", method="GET")
             return REMEDY in status.stderr, 'raftkv_etcd_alarm{alarm="NOSPACE"} 1' in metrics
@@ -40,17 +40,18 @@ def test_an_alarm_is_shown_until_it_is_disarmed(tmp_path: Path) -> None:
         (log,) = tmp_path.glob("*.log")
         assert server.call("kv/put", key=b"k", value=bytes(200_000))["code"] == 8
         block_until(lambda: REMEDY in log.read_text())
-        assert shown() == (True, True)
+        assert alarm_visibility() == (True, True)
         (alarm,) = server.call("maintenance/alarm")["alarms"]
         server.call("maintenance/alarm", action="DEACTIVATE", **alarm)
         assert "Alarm disarmed" in log.read_text()
-        assert shown() == (False, False)
+        assert alarm_visibility() == (False, False)
         assert log.read_text().count(REMEDY) == 1
 
 
-def test_the_metrics_of_etcds_alert_rules(node: RestNode, rpc: Grpc) -> None:
+def test_node_exports_metrics_used_by_etcd_alert_rules(node: RestNode, rpc: Grpc) -> None:
     service = node.service
-    service.database.quota.limit_bytes, service.metrics.leader_changes = 5000, 3
+    service.database.quota.limit_bytes = 5000
+    service.metrics.leader_changes = 3
     service.metrics.fsync_duration.observe(0.7)
     rpc("Put", key=b"k")
     rpc("LeaseKeepAlive", ID=1)
@@ -59,7 +60,7 @@ def test_the_metrics_of_etcds_alert_rules(node: RestNode, rpc: Grpc) -> None:
         with fails("UNAVAILABLE", ""):
             rpc(name, key=b"k")
     with Connection(node) as client:
-        found = scraped(node, client)
+        samples = scraped(node, client)
     put = ("Put", "etcdserverpb.KV", "unary")
     expected = {
         ("etcd_server_has_leader",): 1,
@@ -76,17 +77,17 @@ def test_the_metrics_of_etcds_alert_rules(node: RestNode, rpc: Grpc) -> None:
         ("grpc_server_handled_total", "OK", "LeaseKeepAlive", "etcdserverpb.Lease", "bidi_stream"): 1,
         ("grpc_server_handling_seconds_count", *put): 2,
     }
-    assert {key: found.get(key) for key in expected} == expected
+    assert {key: samples.get(key) for key in expected} == expected
 
 
 @pytest.mark.parametrize("members", [1, 2])
-async def test_the_metrics_port_serves_nothing_else(tmp_path: Path, members: int) -> None:
-    """It needs no TLS and no credentials. With two members, the cluster isn't created yet."""
+async def test_metrics_port_serves_only_metrics_and_health_endpoints(tmp_path: Path, members: int) -> None:
+    """The port needs no TLS or credentials. With two members, the cluster isn't bootstrapped yet."""
     (file := tmp_path / "root.token").write_text("0123456789abcdef" * 2)
     address = Address("127.0.0.1", *reserve_ports(1))
     config, *_ = requiring(tmp_path, members, root_token_file=file, metrics_listen=address)
-    asked = {(route.method, route.path.replace("{", "").replace("}", "")) for route in ROUTES}
-    asked |= {("POST", path) for path in JSON_METHODS}
+    routes = {(route.method, route.path.replace("{", "").replace("}", "")) for route in ROUTES}
+    routes |= {("POST", path) for path in JSON_METHODS}
     served = dict.fromkeys(
         ("/metrics", "/health", "/readyz", "/readyz/non_learner"), 200 if members == 1 else 503
     )
@@ -101,13 +102,13 @@ async def test_the_metrics_port_serves_nothing_else(tmp_path: Path, members: int
             async with http.get("/metrics", headers={"Host": "pages.example"}) as response:
                 assert response.status == 403
         assert {path: await status_of(http, "GET", path) for path in served} == served
-        for method, path in asked - {("GET", path) for path in (*served, "/readyz/check")}:
+        for method, path in routes - {("GET", path) for path in (*served, "/readyz/check")}:
             assert await status_of(http, method, path) == 404, path
     with pytest.raises(ConnectionRefusedError):
         await asyncio.open_connection(address.host, address.port)
 
 
-async def test_a_metrics_port_that_is_in_use(tmp_path: Path) -> None:
+async def test_startup_fails_if_metrics_address_is_in_use(tmp_path: Path) -> None:
     (config,) = configs(tmp_path, 1)
     with pytest.raises(FatalNodeError, match="another address with --metrics-listen"):
         async with Node(replace(config, metrics_listen=config.listen)):

@@ -1,4 +1,4 @@
-"""A prefork worker of Celery and two beats, with Redis as the broker, while nodes are killed."""
+"""Tests for the Celery example: a prefork worker, two beat schedulers and Redis, while nodes are killed."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ GREETING = r"Greeting (\d+): (\w+)"
 SENDING = r"Claimed a run of greet \S+ as (\S+)"
 
 
-async def test_a_worker_and_two_beats(site: Site) -> None:
+async def test_celery_example_counts_each_scheduled_task_once_despite_node_crashes(site: Site) -> None:
     worker_command, beat_command = (
         f"{command} --loglevel INFO"
         for command in re.findall(r"(?m)^celery .*", patient(EXAMPLES / "celery_app.py"))
     )
     redis = site.start(f"redis-server --bind 127.0.0.1 --port {site.broker_port} --save ''")
     await redis.logs("Ready to accept connections")
-    # The pool forks again and again, also while a node is down.
+    # The pool forks repeatedly, even while a node is down.
     options = "--pool prefork --concurrency 2 --max-tasks-per-child 2 --without-mingle"
     worker = site.start(f"{worker_command} {options}")
     beats = [site.start(beat_command) for _ in range(2)]
@@ -34,7 +34,7 @@ async def test_a_worker_and_two_beats(site: Site) -> None:
         await beat.stop()
 
     sent = len({task_id for beat in beats for task_id in beat.find(SENDING)})
-    await worker.logs(GREETING, sent - 2)  # each beat may have ended between its log and its message
+    await worker.logs(GREETING, sent - 2)  # each beat may have exited between logging and sending
     await until(lambda: len(worker.find(r"\] received")) == len(worker.find("succeeded in")), "all tasks end")
     await worker.stop()
     numbers = sorted({int(number) for number, _ in worker.find(GREETING)})

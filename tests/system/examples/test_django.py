@@ -1,4 +1,4 @@
-"""Django under gunicorn, behind nginx, while nodes are killed."""
+"""Tests for the Django example under gunicorn and nginx, while nodes are killed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ WORKERS = 3  # more than the semaphore's limit
         pytest.param("--config python:gevent_preload", id="gevent-preload"),
     ],
 )
-async def test_gunicorn(site: Site, options: str) -> None:
+async def test_django_example_keeps_serving_and_updating_settings_despite_node_crashes(
+    site: Site, options: str
+) -> None:
     # Otherwise gunicorn would replace a slow worker, and hide one that hangs at its exit.
     options += " --timeout 0 --graceful-timeout 3600"
     gunicorn = site.start(

@@ -1,4 +1,4 @@
-"""FastAPI under uvicorn, behind nginx, while nodes and a worker are killed."""
+"""Tests for the FastAPI example under uvicorn and nginx, while nodes and a worker are killed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ POLLING = r"\[(\d+)\] INFO Polling with token (\d+)"
 CLEANING = r"Cleaning up for (\S+)"
 
 
-async def test_uvicorn(site: Site) -> None:
+async def test_fastapi_example_keeps_exact_quota_and_single_leader_despite_crashes(site: Site) -> None:
     # A worker that is silent for 5 s would be replaced, which can happen on a busy machine. But the limit
     # must be below the test's own: uvicorn 0.58 also waits that long for a worker that dies during a check.
     options = f"--workers 2 --no-access-log --timeout-worker-healthcheck {DEADLINE_S / 2:.0f}"
@@ -52,9 +52,10 @@ async def test_uvicorn(site: Site) -> None:
     await uvicorn.stop()
 
     terms = [(int(token), worker) for worker, token in uvicorn.find(POLLING)]
-    assert terms == sorted(terms)  # none has polled after its successor began
+    assert terms == sorted(terms)  # no leader polled after its successor started
     assert len(set(terms)) == len(dict(terms))
     instants = uvicorn.find(CLEANING)
     assert instants == sorted(set(instants))
     assert len(uvicorn.find("Application shutdown complete")) == 2
-    assert (await site.client.elections.info("feed")).holder is None  # it has resigned
+    # the leader resigned at shutdown
+    assert (await site.client.elections.info("feed")).holder is None

@@ -1,4 +1,4 @@
-"""examples/feature_flags.py with the real SDK of OpenFeature."""
+"""Tests for examples/feature_flags.py with the real OpenFeature SDK."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def flags(raftkv_client: Client) -> Iterator[OpenFeatureClient]:
     api.shutdown()
 
 
-def test_flags_have_each_type(flags: OpenFeatureClient) -> None:
+def test_provider_resolves_boolean_number_string_and_object_flags(flags: OpenFeatureClient) -> None:
     assert flags.get_boolean_value("on", False) is True
     assert flags.get_integer_value("one", 0) == 1
     assert flags.get_float_value("one", 0.5) == 1.0
@@ -40,14 +40,16 @@ def test_flags_have_each_type(flags: OpenFeatureClient) -> None:
     ("name", "code"),
     [("missing", ErrorCode.FLAG_NOT_FOUND), ("one", ErrorCode.TYPE_MISMATCH), ("colour", ErrorCode.GENERAL)],
 )
-def test_a_missing_or_invalid_flag_has_its_default(
+def test_missing_or_invalid_flag_returns_default_with_error_code(
     flags: OpenFeatureClient, name: str, code: ErrorCode
 ) -> None:
     details = flags.get_boolean_details(name, False)
     assert (details.value, details.error_code) == (False, code)
 
 
-def test_the_program_follows_a_change(raftkv_client: Client, raftkv_endpoints: str) -> None:
+def test_example_program_prints_new_value_after_flag_changes(
+    raftkv_client: Client, raftkv_endpoints: str
+) -> None:
     environment = {**os.environ, "RAFTKV_ENDPOINTS": raftkv_endpoints}
     with subprocess.Popen([sys.executable, PROGRAM], env=environment, stdout=subprocess.PIPE) as program:
         try:

@@ -1,4 +1,4 @@
-"""The clients reach the nodes only through nginx, under a path."""
+"""Tests for clients that reach the cluster only through nginx, under a path prefix."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.deep, needs("nginx")]
 KEYS = ["a/b", "a//b", "/a", "a/", "a/../b", "../../b", "..", ".", "a b+c", "a%2Fb", "a?b#c", "é", "a\nb"]
 
 
-async def test_keys_and_values_arrive_unchanged(site: Site) -> None:
+async def test_special_keys_and_large_values_pass_through_nginx_unchanged(site: Site) -> None:
     await site.start_nginx()
     values = {key: key.encode() for key in KEYS} | {"large": bytes(1 << 20)}
     async with AsyncClient(f"{site.url}/raftkv", learn=False, timeout=DEADLINE_S) as client:
@@ -28,7 +28,9 @@ async def test_keys_and_values_arrive_unchanged(site: Site) -> None:
 
 
 @pytest.mark.parametrize("accept", ["*/*", "application/json"])
-async def test_the_tag_of_a_compressed_response_works_in_conditions(site: Site, accept: str) -> None:
+async def test_weak_etag_of_gzipped_response_is_valid_in_conditional_requests(
+    site: Site, accept: str
+) -> None:
     await site.start_nginx(compresses=True)
     await site.client.put("key", "value " * 100)
     session = site.cluster.session
@@ -47,23 +49,24 @@ async def test_the_tag_of_a_compressed_response_works_in_conditions(site: Site, 
     assert await status("GET", "If-None-Match") == 200
 
 
-async def test_nginx_does_not_repeat_a_write_whose_node_dies(site: Site) -> None:
+async def test_nginx_does_not_retry_write_after_losing_upstream_connection(site: Site) -> None:
     async with Stub([Answer({}), LOST]) as node:
         await site.start_nginx(instead=node.url)
         url = f"{site.url}/raftkv"
         async with AsyncClient(url, learn=False, idempotent=False, timeout=DEADLINE_S) as client:
             with pytest.raises(RaftkvError):
                 await client.put("key", "value")
-        assert [each.method for each in node.requests] == ["GET", "PUT"]
+        assert [request.method for request in node.requests] == ["GET", "PUT"]
 
 
-async def test_nginx_keeps_its_connection_after_an_ordinary_request(site: Site) -> None:
+async def test_nginx_sends_no_connection_or_upgrade_header_for_plain_request(site: Site) -> None:
+    """Without these headers, the upstream connection is kept alive."""
     async with Stub([Answer({})]) as node:
         await site.start_nginx(instead=node.url)
         assert not {"Connection", "Upgrade"} & node.requests[0].headers.keys()
 
 
-async def test_watches_and_waits_go_on_while_nodes_are_killed(site: Site) -> None:
+async def test_watch_view_and_lock_waiter_survive_node_crashes_behind_nginx(site: Site) -> None:
     await site.start_nginx()
     url = f"{site.url}/raftkv"
     counted = []
@@ -79,7 +82,7 @@ async def test_watches_and_waits_go_on_while_nodes_are_killed(site: Site) -> Non
             async for event in watch:
                 seen.append(int(event.item.text))
 
-    async def waits() -> bool:
+    async def has_waiter() -> bool:
         return (await client.lock_info("door")).waiters == 1
 
     with Client(url, learn=False, timeout=DEADLINE_S) as blocking, blocking.view("count") as view:
@@ -91,7 +94,7 @@ async def test_watches_and_waits_go_on_while_nodes_are_killed(site: Site) -> Non
             async with client.lock("door", ttl="1h") as holder:
                 first_token = holder.fencing_token
                 waiting = group.create_task(asyncio.to_thread(waiter.acquire))
-                await until(waits, "the second client waits")
+                await until(has_waiter, "the second client waits")
                 await site.kill_nodes(lambda: len(seen), 20)
                 for node in site.cluster.nodes:  # now nginx responds with its own error page
                     node.kill()

@@ -1,4 +1,4 @@
-"""Garbage on a live node's peer port: the link ends with one line, and writes go on through both nodes."""
+"""Fuzz tests for the peer port: invalid input closes the link, logs little, and doesn't disrupt writes."""
 
 from __future__ import annotations
 
@@ -49,8 +49,7 @@ def is_read(frame: bytes) -> bool:
 @pytest.mark.deep
 @given(st.lists(mutated(frames) | st.binary(max_size=50), min_size=1, max_size=5))
 @examples(6)
-def test_frames_that_cannot_be_read(drawn: list[bytes]) -> None:
-    """Sound frames go through, one that isn't ends the link, and the other links and clients never notice."""
+def test_undecodable_frame_closes_link_and_cluster_keeps_serving(drawn: list[bytes]) -> None:
     broken = [frame for frame in drawn if not is_read(frame)]
     assume(broken)
 
@@ -72,21 +71,20 @@ def test_frames_that_cannot_be_read(drawn: list[bytes]) -> None:
 
 @given(st.lists(mutated(hellos.map(encode_hello)) | hellos.map(encode_hello), min_size=1, max_size=8))
 @examples(6)
-def test_hellos(drawn: list[bytes]) -> None:
-    """Refused with a code and one line, or let in; never a fault of the node's own."""
+def test_fuzzed_hello_never_causes_internal_error_or_log_flood(drawn: list[bytes]) -> None:
 
     async def scenario() -> None:
-        one = Node("n1", {"n2": NOWHERE}, limits=LIMITS)
+        node = Node("n1", {"n2": NOWHERE}, limits=LIMITS)
         with capture_logs() as lines:
-            async with running(one):
+            async with running(node):
                 for frame in drawn:
                     before = len(lines)
-                    async with raw_link(one) as link:
+                    async with raw_link(node) as link:
                         await link.send_bytes(frame)
                         async with asyncio.timeout(DEADLINE_S):
-                            answer = await link.receive()
-                        if answer.type is aiohttp.WSMsgType.CLOSE:
-                            assert answer.data in set(CloseCode) - {
+                            response = await link.receive()
+                        if response.type is aiohttp.WSMsgType.CLOSE:
+                            assert response.data in set(CloseCode) - {
                                 CloseCode.INTERNAL_ERROR,
                                 CloseCode.STOPPING,
                             }
@@ -95,19 +93,22 @@ def test_hellos(drawn: list[bytes]) -> None:
     asyncio.run(scenario())
 
 
-# -- what comes beneath frames: WebSocket, HTTP, TCP -----------------------------------------------------
+# -- lower layers: WebSocket, HTTP, TCP --------------------------------------------------------------------
 
 
 def ws_frame(payload: bytes, *, head: int = 0x82) -> bytes:
-    """A client's frame, masked with zeros. ``head``: 0x82 is a whole binary message, 0x02 its beginning, 0x00
-    more of it, 0xc2 a compressed one."""
+    """Build a client frame with an all-zero mask.
+
+    ``head`` is 0x82 for a complete binary message, 0x02 for a first fragment, 0x00 for a continuation, and
+    0xc2 for a compressed message.
+    """
     size = len(payload)
     length = bytes([0x80 | size]) if size < 126 else bytes([0x80 | 127]) + struct.pack(">Q", size)
     return bytes([head]) + length + bytes(4) + payload
 
 
 async def throw(port: int, data: bytes) -> bytes:
-    """Send ``data`` and nothing more; what the other side said until it closed."""
+    """Send ``data`` and EOF, and return everything received until the server closes the connection."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
         async with asyncio.timeout(DEADLINE_S):
@@ -122,7 +123,7 @@ async def throw(port: int, data: bytes) -> bytes:
 
 
 async def greeted_bytes(pair: Pair) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """A link as ``n3``, greeted, as bytes."""
+    """Complete the link handshake as ``n3``, and return the raw streams."""
     reader, writer = await asyncio.open_connection("127.0.0.1", pair.target.port)
     writer.write(UPGRADE + b"\r\n" + ws_frame(encode_hello(hello("n3"))))
     async with asyncio.timeout(DEADLINE_S):
@@ -134,7 +135,7 @@ async def greeted_bytes(pair: Pair) -> tuple[asyncio.StreamReader, asyncio.Strea
 
 
 async def pour(writer: asyncio.StreamWriter, data: bytes, total: int) -> None:
-    """Send ``data`` again and again, up to ``total`` bytes, until the other side has had enough."""
+    """Send ``data`` repeatedly, until ``total`` bytes are sent or the server disconnects."""
     sent = 0
     try:
         async with asyncio.timeout(DEADLINE_S):
@@ -166,10 +167,10 @@ FLOODS = {
 
 @pytest.mark.deep
 @pytest.mark.parametrize("name", FLOODS)
-async def test_a_flood_on_a_link(name: str) -> None:
-    """The node takes no more memory than some frames' worth, and goes on serving."""
+async def test_websocket_flood_uses_bounded_memory_and_cluster_keeps_serving(name: str) -> None:
     first, more = FLOODS[name]
-    total = (1 if "pings" in name else 16) << 20  # nobody reads the pongs: what the kernel has room for
+    # the unread pongs must fit into the kernel's buffers
+    total = (1 if "pings" in name else 16) << 20
     with capture_logs() as lines:
         async with serving_pair(LIMITS) as pair:
             await pair.serves()
@@ -188,17 +189,17 @@ async def test_a_flood_on_a_link(name: str) -> None:
     quiet(lines, "n3", at_most=2)
 
 
-async def test_no_compression_is_agreed_on() -> None:
+async def test_peer_port_does_not_negotiate_websocket_compression() -> None:
     offer = b"Sec-WebSocket-Extensions: permessage-deflate; client_max_window_bits\r\n\r\n"
-    one = Node("n1", {"n2": NOWHERE}, limits=LIMITS)
-    async with running(one):
-        answer = await talk(one, UPGRADE + offer)
-    assert answer.startswith(b"HTTP/1.1 101")
-    assert b"extensions" not in answer.lower()
+    node = Node("n1", {"n2": NOWHERE}, limits=LIMITS)
+    async with running(node):
+        response = await talk(node, UPGRADE + offer)
+    assert response.startswith(b"HTTP/1.1 101")
+    assert b"extensions" not in response.lower()
 
 
-async def test_the_connector_takes_no_bomb_either() -> None:
-    """An impostor at a peer's address that claims compression, and answers the hello with a bomb."""
+async def test_outgoing_link_rejects_compression_bomb_with_bounded_memory() -> None:
+    """An impostor at a peer's address claims compression, and responds to the hello with the bomb."""
 
     async def impostor(request: web.BaseRequest) -> web.StreamResponse:
         socket = web.WebSocketResponse(autoping=False)
@@ -214,18 +215,18 @@ async def test_the_connector_takes_no_bomb_either() -> None:
     server = web.ServerRunner(web.Server(impostor))
     await server.setup()
     await web.TCPSite(server, "127.0.0.1", 0).start()
-    one = Node("n1", {"n2": f"127.0.0.1:{server.addresses[0][1]}"}, limits=LIMITS)
+    node = Node("n1", {"n2": f"127.0.0.1:{server.addresses[0][1]}"}, limits=LIMITS)
     tracemalloc.start()
     try:
         with capture_logs() as lines:
-            async with running(one):
+            async with running(node):
                 await until(lambda: any("Connection to peer failed" in line["event"] for line in lines))
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
         await server.cleanup()
     assert peak < 8 * LIMITS.max_frame_bytes, peak
-    assert one.changes == []
+    assert node.changes == []
     assert all("exc_info" not in line for line in lines)
 
 
@@ -247,18 +248,19 @@ TARGETS = st.sampled_from(
 
 @given(st.sampled_from(["GET", "GET", "PUT", "HEAD", "BREW"]), TARGETS, HEADS, st.binary(max_size=50))
 @examples(20)
-def test_handshakes(method: str, target: str, heads: Any, tail: bytes) -> None:
-    """A refusal, an upgrade or a close: no fault, and the next link comes in."""
-    lines_of_head = "".join(f"{name}: {value}\r\n" for name, value in heads)
+def test_fuzzed_http_handshake_causes_no_5xx_and_next_link_is_accepted(
+    method: str, target: str, heads: Any, tail: bytes
+) -> None:
+    header_lines = "".join(f"{name}: {value}\r\n" for name, value in heads)
 
     async def scenario() -> None:
-        one = Node("n1", {"n2": NOWHERE}, limits=LinkLimits(connect_timeout_ms=10_000, close_timeout_ms=50))
+        node = Node("n1", {"n2": NOWHERE}, limits=LinkLimits(connect_timeout_ms=10_000, close_timeout_ms=50))
         with capture_logs() as lines:
-            async with running(one):
-                data = f"{method} {target} HTTP/1.1\r\n{lines_of_head}\r\n".encode() + tail
-                answer = await throw(one.port, data)
-                assert not answer.startswith(b"HTTP/1.1 5"), answer
-                async with raw_link(one) as link:
+            async with running(node):
+                data = f"{method} {target} HTTP/1.1\r\n{header_lines}\r\n".encode() + tail
+                response = await throw(node.port, data)
+                assert not response.startswith(b"HTTP/1.1 5"), response
+                async with raw_link(node) as link:
                     await link.send_bytes(encode_hello(hello("n2")))
                     async with asyncio.timeout(DEADLINE_S):
                         assert (await link.receive()).type is aiohttp.WSMsgType.BINARY
@@ -267,13 +269,12 @@ def test_handshakes(method: str, target: str, heads: Any, tail: bytes) -> None:
     asyncio.run(scenario())
 
 
-async def test_a_crowd_of_strangers() -> None:
-    """Many half-open handshakes and much noise at a time; the pair goes on, and says little."""
+async def test_many_invalid_connections_neither_disrupt_cluster_nor_flood_log() -> None:
     with capture_logs() as lines:
         async with serving_pair(LIMITS) as pair:
             noise = [os.urandom(2000), UPGRADE + b"\r\n", UPGRADE[:40], UPGRADE + b"\r\n" + ws_frame(b"?")]
             await asyncio.gather(*(throw(pair.target.port, data) for data in noise for _ in range(40)))
             await pair.serves()
-    refused = [line for line in lines if line["event"] == "Rejected connection"]
-    assert len(refused) <= 3, "one line a minute for each kind"
+    rejections = [line for line in lines if line["event"] == "Rejected connection"]
+    assert len(rejections) <= 3, "one line a minute for each kind"
     assert all("exc_info" not in line for line in lines)

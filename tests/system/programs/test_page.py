@@ -1,4 +1,4 @@
-"""The programs of docs/guide/testing.md, as they stand there."""
+"""Tests that run the example programs in docs/guide/testing.md."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def play(directory: Path, code: str, name: str, seeds: int) -> None:
     ],
     ids=["late holder", "lost update", "counted twice", "job twice", "a check instead of a token"],
 )
-def test_the_bug_is_found(tmp_path: Path, code: str, name: str, told: str) -> None:
+def test_simulation_finds_bug_in_each_faulty_example(tmp_path: Path, code: str, name: str, told: str) -> None:
     with pytest.raises(SimulationFailed, match=told):
         play(tmp_path, code, name, 200)
 
@@ -62,12 +62,12 @@ def test_the_bug_is_found(tmp_path: Path, code: str, name: str, told: str) -> No
     ],
 )
 @pytest.mark.deep
-def test_the_corrected_program_passes(tmp_path: Path, name: str) -> None:
+def test_corrected_example_passes_simulation(tmp_path: Path, name: str) -> None:
     play(tmp_path, WITH_CONDITION, name, scaled(20))
 
 
 @pytest.mark.deep
-def test_the_standby_takes_over_after_an_hour(tmp_path: Path) -> None:
+def test_standby_takeover_example_passes_hour_long_simulation(tmp_path: Path) -> None:
     (tmp_path / "page.py").write_text(CODE)
     test = runpy.run_path(str(tmp_path / "page.py"))["test_the_standby_takes_over"].__wrapped__
     simulate(seeds=1, duration="1h")(test)()
@@ -86,7 +86,7 @@ def run_pytest(directory: Path, *arguments: str, hash_seed: str = "0") -> str:
 
 
 @pytest.mark.deep
-def test_the_story_is_replayed_by_its_last_line_in_another_process(tmp_path: Path, rewrite: bool) -> None:
+def test_printed_replay_command_reproduces_failure_in_another_process(tmp_path: Path, rewrite: bool) -> None:
     output = run_pytest(tmp_path, "-k", FIRST, hash_seed="1")
     story, arguments = re.findall(r"(?ms)^(Seed .*?^  pytest (.*?))$", output)[0]
     assert story in run_pytest(tmp_path, *shlex.split(arguments), "--raftkv-record", "runs", hash_seed="2")
@@ -94,11 +94,11 @@ def test_the_story_is_replayed_by_its_last_line_in_another_process(tmp_path: Pat
     assert "is paused" in CliRunner().invoke(main, ["trace", str(trace)]).stdout
     if rewrite:
         PAGE.write_text(re.sub(r"(?s)(?<=```text\n).*?(?=\n```)", story, TEXT), encoding="utf-8")
-    elif sys.version_info[:2] == (3, 11):  # the page's
+    elif sys.version_info[:2] == (3, 11):  # the version that generated the page's output
         assert story in TEXT, "pytest --rewrite updates the page"
 
 
-def test_pytest_sets_the_number_of_seeds(tmp_path: Path) -> None:
+def test_raftkv_seeds_option_sets_number_of_simulated_seeds(tmp_path: Path) -> None:
     (tmp_path / "test_seeds.py").write_text(
         "from raftkv.testing import simulate\n@simulate\nasync def test(sim): print(sim.seed, end=',')"
     )

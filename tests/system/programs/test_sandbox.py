@@ -1,4 +1,4 @@
-"""Simulated code can't use real files, sockets, threads or processes, and other threads still can."""
+"""Tests for the sandbox, which denies real files, sockets, threads and processes to simulated code only."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ from raftkv.testing import Sim, SimulationFailed, simulate
 once = simulate(seeds=1)
 
 
-async def test_a_notebook_with_its_event_loop_and_threads_is_not_affected() -> None:
+async def test_simulation_leaves_outer_event_loop_threads_and_globals_unaffected() -> None:
+    """A notebook, for example, has its own running event loop and threads."""
+
     def state() -> tuple[object, ...]:
         loop = asyncio.get_running_loop()
         return loop, time.time, datetime, random.getstate(), dict(os.environ), raftkv.AsyncClient.put
@@ -69,7 +71,7 @@ def spin() -> None:
         (lambda: raftkv.Client().get("k"), "AsyncClient"),
     ],
 )
-def test_real_things_fail_the_test_even_if_the_error_is_caught(
+def test_unsimulated_operation_fails_simulation_even_if_error_is_caught(
     monkeypatch: pytest.MonkeyPatch, act: Any, told: str
 ) -> None:
     monkeypatch.setattr("raftkv.sim.programs.run.MAX_CLOCK_READS_PER_EVENT", 1000)

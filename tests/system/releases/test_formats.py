@@ -1,4 +1,4 @@
-"""This build reads the files of every release. The tests work on copies, which nodes may change."""
+"""Tests that this build reads the files of every release. They use copies, which nodes may modify."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def running(cluster: LocalCluster) -> Iterator[Client]:
 
 def exported(source: Path) -> list[tuple[str, str]]:
     output = subprocess.check_output([*PROGRAM, "export", "--backup", source])
-    return sorted((each["key"], each["value"]) for each in map(json.loads, output.splitlines()))
+    return sorted((record["key"], record["value"]) for record in map(json.loads, output.splitlines()))
 
 
 def check_store(client: Client, store: Path) -> None:
@@ -56,7 +56,7 @@ def check_store(client: Client, store: Path) -> None:
     assert [run.status for run in client.schedule_runs("report")] == ["succeeded"]
 
     queue = client.queue("mail")
-    assert [(each.id, each.error) for each in queue.dead_letters()] == [("job-1", "no such address")]
+    assert [(letter.id, letter.error) for letter in queue.dead_letters()] == [("job-1", "no such address")]
     with queue.get(wait=DEADLINE_S) as job:
         assert (job.id, job.value) == ("job-2", b"waiting")
     if is_from(store, "0.2.0"):
@@ -92,8 +92,8 @@ def check_types_of_settings(client: Client) -> None:
     class Untyped(BaseModel, extra="allow"):
         pass
 
-    found = LiveSettings(Untyped, client, "synced/").current.model_dump()
-    assert found == {
+    settings = LiveSettings(Untyped, client, "synced/").current.model_dump()
+    assert settings == {
         "open": False,
         "limit": 10,
         "owner": None,
@@ -106,7 +106,7 @@ def check_types_of_settings(client: Client) -> None:
 def check_paused_queue(client: Client) -> None:
     queue = client.queue("reports")
     assert queue.stats().paused
-    jobs = [(each.id, each.state, each.priority) for each in [*queue.jobs("dead"), *queue.jobs()]]
+    jobs = [(job.id, job.state, job.priority) for job in [*queue.jobs("dead"), *queue.jobs()]]
     assert jobs == [("job-0", "dead", 5), ("job-1", "waiting", 10), ("job-2", "delayed", -10)]
 
 
@@ -134,27 +134,27 @@ def check_accounts(client: Client, store: Path) -> None:
 
 
 @stores("raft", "paxos")
-def test_a_node_starts_with_its_data(store: Path, tmp_path: Path) -> None:
+def test_node_serves_all_data_from_data_directory_of_each_release(store: Path, tmp_path: Path) -> None:
     shutil.copytree(store / "n1", tmp_path / "n1")
     options = ("--consensus", store.name, "--no-repair")
     with running(LocalCluster(1, directory=tmp_path, options=options)) as client:
         check_store(client, store)
-        again = client.put("once", "1", idempotency_key="payment 1")
-        assert again.revision == client.get("once").mod_revision == expected(store)["keys"]["once"][1]
+        retry = client.put("once", "1", idempotency_key="payment 1")
+        assert retry.revision == client.get("once").mod_revision == expected(store)["keys"]["once"][1]
         versions = client.history.versions("config/color").versions
-        assert [each.item.text for each in versions] == ["blue", "green", "red"]
+        assert [version.item.text for version in versions] == ["blue", "green", "red"]
         check_accounts(client, store)
 
 
 @stores("raft", "paxos")
-def test_the_archive_is_read(store: Path, tmp_path: Path) -> None:
+def test_history_archive_of_each_release_is_readable(store: Path, tmp_path: Path) -> None:
     """A node would silently replace an archive that it can't read, so this test opens the file itself."""
     data = shutil.copytree(store / "n1", tmp_path / "n1")
     cluster_id = json.loads((data / "IDENTITY").read_text())["identity"]["cluster_id"]
     (path,) = data.glob("*.sqlite")
     with closing(ArchiveFile(path, cluster_id)) as archive:
         changes = archive.read_key_history(b"config/color", before=1_000, limit=10)
-    assert [each.old and unpack_item(each.old).value for each in changes] == [b"green", b"red", None]
+    assert [change.old and unpack_item(change.old).value for change in changes] == [b"green", b"red", None]
     if is_from(store, "0.2.0"):
         copy = Path(shutil.copy(store / "lost-history.sqlite", tmp_path))
         with closing(ArchiveFile(copy, cluster_id)) as archive:
@@ -165,13 +165,13 @@ def test_the_archive_is_read(store: Path, tmp_path: Path) -> None:
 
 @backups
 @stores("paxos")
-def test_a_backup_is_verified(store: Path, name: str, tmp_path: Path) -> None:
+def test_backup_of_each_release_passes_verification(store: Path, name: str, tmp_path: Path) -> None:
     backup.verify(shutil.copytree(store, tmp_path / "store") / name)
 
 
 @backups
 @stores("raft")
-def test_a_backup_is_restored(store: Path, name: str, tmp_path: Path) -> None:
+def test_backup_of_each_release_restores_data_and_accounts(store: Path, name: str, tmp_path: Path) -> None:
     source = shutil.copytree(store, tmp_path / "store") / name
     cluster = LocalCluster(1, directory=tmp_path)
     node = cluster.node("n1")
@@ -183,7 +183,9 @@ def test_a_backup_is_restored(store: Path, name: str, tmp_path: Path) -> None:
 
 @backups
 @stores("sharded")
-def test_a_sharded_backup_has_all_groups(store: Path, name: str, tmp_path: Path) -> None:
+def test_sharded_backup_of_each_release_restores_both_groups_and_exports_all_keys(
+    store: Path, name: str, tmp_path: Path
+) -> None:
     source = shutil.copytree(store, tmp_path / "store") / name
     for group in ("g1", "g2"):
         backup.restore(source, tmp_path / group, node_id="n1", cluster="n1=127.0.0.1:9001", group=group)
@@ -192,18 +194,18 @@ def test_a_sharded_backup_has_all_groups(store: Path, name: str, tmp_path: Path)
 
 
 @stores("raft")
-def test_an_export_is_imported(store: Path) -> None:
+def test_export_of_each_release_imports_with_same_values_and_content_types(store: Path) -> None:
     with running(LocalCluster(1)) as client:
         command = [*PROGRAM, "import", "keys", store / "export.jsonl", "--endpoints", client.endpoints[0]]
         subprocess.run(command, check=True)
-        found = describe_keys(client)
+        imported = describe_keys(client)
         keys = expected(store)["keys"]
-    assert {"config/text", "count"} <= found.keys()
-    for key, (value, _, content_type) in found.items():
+    assert {"config/text", "count"} <= imported.keys()
+    for key, (value, _, content_type) in imported.items():
         assert (value, content_type) == (keys[key][0], keys[key][2])
 
 
 @stores("raft")
-def test_the_cache_of_a_view_is_read(store: Path) -> None:
+def test_view_cache_file_of_each_release_is_readable(store: Path) -> None:
     items = ViewCacheFile(store / "view.json", "config/").read().items
     assert {key: item.text for key, item in items.items()} == {"config/color": "blue", "config/text": "grüße"}

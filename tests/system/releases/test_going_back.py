@@ -1,4 +1,4 @@
-"""A node of this release stops if its log has the features of a newer release."""
+"""Tests for downgrading a node whose log uses features of a newer release."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ def newer_release(node: NodeProcess, number: int) -> Iterator[Client]:
         node.program = PROGRAM
 
 
-def test_it_exits_and_the_newer_release_still_has_the_data(tmp_path: Path) -> None:
+def test_downgraded_node_exits_on_newer_log_and_leaves_data_intact(tmp_path: Path) -> None:
     (node,) = NodeProcess.plan_cluster(tmp_path, 1)
     with newer_release(node, 1) as client:
         client.put("key", "kept")
 
-    done = subprocess.run(node.command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-    assert done.returncode == 78
-    assert "features of a newer release" in done.stderr
+    result = subprocess.run(node.command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert result.returncode == 78
+    assert "features of a newer release" in result.stderr
 
     with newer_release(node, 2) as client:
         item = client.get("key")

@@ -1,4 +1,4 @@
-"""``scripts/release.py``, in a repository of its own."""
+"""Tests for ``scripts/release.py``, run in a temporary Git repository."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ VERSION = "raftkv/__init__.py"
 
 
 def write_samples(repository: Path, directory: Path) -> None:
-    """Stand in for the nodes. The sample shows which version they would have had."""
+    """Write a fake sample that records the version, instead of running nodes."""
     directory.mkdir(parents=True)
     shutil.copy(repository / VERSION, directory / "wal.log")
 
@@ -48,7 +48,7 @@ def repository(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_release_is_a_commit_with_a_tag(repository: Path) -> None:
+def test_release_creates_tagged_commit_and_requires_changes_and_higher_version(repository: Path) -> None:
     release(repository, "0.1.0", dry_run=False)
     assert git(repository, "show", "--format=%s", "--no-patch", "v0.1.0^{commit}") == "Release 0.1.0"
     log = (repository / CHANGELOG).read_text()
@@ -65,26 +65,26 @@ def test_a_release_is_a_commit_with_a_tag(repository: Path) -> None:
     assert '__version__ = "0.10.0"' in (repository / VERSION).read_text()
 
 
-def test_a_dry_run_changes_nothing(repository: Path) -> None:
+def test_dry_run_leaves_repository_unchanged(repository: Path) -> None:
     release(repository, "0.2.0", dry_run=True)
     assert (git(repository, "status", "--porcelain"), released(repository)) == ("", [])
 
 
-def test_uncommitted_changes_are_refused(repository: Path) -> None:
+def test_release_is_rejected_with_uncommitted_changes(repository: Path) -> None:
     (repository / "notes.txt").touch()
     with pytest.raises(ReleaseError, match=r"notes\.txt"):
         release(repository, "0.2.0", dry_run=False)
     assert released(repository) == []
 
 
-def test_all_packages_and_the_samples_get_the_version(repository: Path) -> None:
+def test_release_sets_version_in_helm_chart_and_samples(repository: Path) -> None:
     release(repository, "7.8.9", dry_run=False)
     assert "version: 7.8.9\nappVersion: 7.8.9\n" in git(repository, "show", "HEAD:deploy/chart/Chart.yaml")
     assert "\nimage: raftkv:7.8.9\n" in git(repository, "show", "HEAD:deploy/chart/values.yaml")
     assert '__version__ = "7.8.9"' in git(repository, "show", "HEAD:tests/releases/7.8.9/wal.log")
 
 
-def test_a_release_is_known_without_its_tag(repository: Path) -> None:
+def test_release_commit_is_found_after_its_tag_is_deleted(repository: Path) -> None:
     release(repository, "0.1.0", dry_run=False)
     commit = git(repository, "rev-parse", "HEAD")
     git(repository, "tag", "--delete", "v0.1.0")
@@ -96,7 +96,7 @@ def test_a_release_is_known_without_its_tag(repository: Path) -> None:
         release(repository, "0.1.0", dry_run=False)
 
 
-def test_a_release_is_upgraded_from_only_once_the_code_has_changed(repository: Path) -> None:
+def test_previous_release_skips_latest_release_until_code_changes(repository: Path) -> None:
     release(repository, "0.1.0", dry_run=False)
     log = repository / CHANGELOG
     log.write_text(log.read_text().replace("## Unreleased\n", "## Unreleased\n\n- Leases.\n"))
@@ -114,7 +114,7 @@ def test_a_release_is_upgraded_from_only_once_the_code_has_changed(repository: P
     assert previous_release(repository) == "0.2.0"
 
 
-def test_a_shallow_clone_takes_no_other_commit_for_the_release(repository: Path) -> None:
+def test_release_commit_lookup_in_shallow_clone_fails_with_unshallow_hint(repository: Path) -> None:
     release(repository, "0.1.0", dry_run=False)
     git(repository, "commit", "--quiet", "--allow-empty", "--message", "Second")
     git(repository, "clone", "--quiet", "--depth=1", repository.as_uri(), "shallow")
@@ -122,14 +122,14 @@ def test_a_shallow_clone_takes_no_other_commit_for_the_release(repository: Path)
         release_commit(repository / "shallow", "0.1.0")
 
 
-def test_a_source_archive_does_not_use_the_repository_around_it(repository: Path) -> None:
+def test_previous_release_fails_in_source_archive_inside_another_repository(repository: Path) -> None:
     release(repository, "0.1.0", dry_run=False)
     git(repository, "checkout-index", "--all", "--prefix=archive/")
     with pytest.raises(ReleaseError, match="source archive"):
         previous_release(repository / "archive")
 
 
-def test_nothing_changes_if_the_samples_fail(repository: Path) -> None:
+def test_failed_sample_generation_leaves_repository_unchanged(repository: Path) -> None:
     # The repository has no scripts to run nodes with.
     with pytest.raises(ReleaseError, match="samples"):
         script.release(repository, "7.8.9", dry_run=False)

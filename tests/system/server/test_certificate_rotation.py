@@ -1,4 +1,4 @@
-"""The files of certificates are replaced while nodes and clients run."""
+"""Tests for certificate rotation and expiry while nodes and clients are running."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def context_of(files: TlsFiles) -> ssl.SSLContext:
 
 @asynccontextmanager
 async def served(port: int, files: TlsFiles, request: bytes) -> AsyncIterator[asyncio.StreamReader]:
-    """A connection that stays open after its request was answered."""
+    """Send ``request``, check that it succeeds, and keep the connection open."""
     reader, writer = await asyncio.open_connection(HOST, port, ssl=context_of(files))
     try:
         writer.write(request)
@@ -68,16 +68,16 @@ async def replace(node: Node, directory: Path, chain: list[Minimal], cas: list[M
 
 
 @pytest.mark.parametrize("reason", ["it expires", "its CA expires", "its CA is removed"])
-async def test_connections_end_with_their_certificate(
+async def test_connections_close_when_client_certificate_expires_or_loses_trust(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reason: str
 ) -> None:
     short = (-DAY_S, DAY_S)
     long = (-DAY_S, 90 * DAY_S)
     ca = Minimal("ca")
     users_ca = Minimal("users ca", None, short if reason == "its CA expires" else long)
-    own = Minimal("node", ca)
+    node_cert = Minimal("node", ca)
     user = install(tmp_path / "u", [Minimal("u", users_ca, short if reason == "it expires" else long)], [ca])
-    (config,) = with_tls(tmp_path, install(tmp_path / "node", [own], [ca, users_ca]), keep_alive_s=3600)
+    (config,) = with_tls(tmp_path, install(tmp_path / "node", [node_cert], [ca, users_ca]), keep_alive_s=3600)
     async with (
         running(config) as node,
         served(config.listen.port, user, READ) as idle,
@@ -87,7 +87,7 @@ async def test_connections_end_with_their_certificate(
             await replace(node, tmp_path / "node", [Minimal("node", ca)], [Minimal("a ca"), users_ca, ca])
         assert [line["event"] for line in lines if "Closed" in line["event"]] == [], "nothing was removed"
         if reason == "its CA is removed":
-            await replace(node, tmp_path / "node", [own], [ca])
+            await replace(node, tmp_path / "node", [node_cert], [ca])
         else:
             later = SimpleNamespace(time=lambda: time.time() + 2 * DAY_S)
             monkeypatch.setattr("raftkv.transport.tls.reloading.time", later)
@@ -96,7 +96,7 @@ async def test_connections_end_with_their_certificate(
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-async def test_a_session_is_not_resumed_with_an_expired_certificate(
+async def test_tls_session_is_not_resumed_with_expired_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: ssl.TLSVersion
 ) -> None:
     ca = Minimal("ca")
@@ -113,8 +113,8 @@ async def test_a_session_is_not_resumed_with_an_expired_certificate(
             return connection.recv(12), connection.session
 
     async with running(config):
-        answer, session = await asyncio.to_thread(read, None)
-        assert answer == b"HTTP/1.1 200"
+        response, session = await asyncio.to_thread(read, None)
+        assert response == b"HTTP/1.1 200"
         assert session is not None
         assert not session.has_ticket
         later = SimpleNamespace(time=lambda: time.time() + 2 * DAY_S)
@@ -124,7 +124,7 @@ async def test_a_session_is_not_resumed_with_an_expired_certificate(
 
 
 @pytest.mark.deep
-async def test_a_cluster_gets_a_new_ca_and_drops_the_node_that_does_not(tmp_path: Path) -> None:
+async def test_ca_rotation_keeps_cluster_writable_and_disconnects_unrotated_node(tmp_path: Path) -> None:
     old_ca = Minimal("old ca")
     new_ca = Minimal("new ca")
     old = Minimal("node", old_ca)
@@ -134,12 +134,12 @@ async def test_a_cluster_gets_a_new_ca_and_drops_the_node_that_does_not(tmp_path
     *members, last = with_tls(tmp_path, shared, 3)
     last = dataclasses.replace(last, tls_cert=lost.certificate, tls_key=lost.key, tls_ca=lost.ca)
     async with asyncio.timeout(DEADLINE_S), AsyncExitStack() as stack:
-        nodes = [await stack.enter_async_context(Node(each)) for each in (*members, last)]
+        nodes = [await stack.enter_async_context(Node(config)) for config in (*members, last)]
         client = await stack.enter_async_context(nodes[0].client(learn=False, timeout=DEADLINE_S))
         await client.ready(timeout=DEADLINE_S)
 
         def links(node: Node) -> list[bool]:
-            return [each["connected"] for each in node.status().get("links", {}).values()]
+            return [link["connected"] for link in node.status().get("links", {}).values()]
 
         await until(lambda: all(links(node) == [True, True] for node in nodes))
         for chain, cas in (([old], [old_ca, new_ca]), ([new], [old_ca, new_ca]), ([new], [new_ca])):
@@ -149,16 +149,16 @@ async def test_a_cluster_gets_a_new_ca_and_drops_the_node_that_does_not(tmp_path
         await client.put("k", "v")
 
 
-async def test_a_client_changes_its_certificate_once_the_node_accepts_it(
+async def test_client_keeps_old_certificate_until_node_accepts_replacement(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Although its connection is never idle for long."""
+    """The client must switch even though its connection is never idle for long."""
     monkeypatch.setattr("raftkv.client.http.session._CERT_FALLBACK_S", 0)
     ca = Minimal("ca")
     new_ca = Minimal("new ca")
-    own = Minimal("node", ca)
+    node_cert = Minimal("node", ca)
     user = install(tmp_path / "u", [Minimal("old", ca)], [ca])
-    (config,) = with_tls(tmp_path, install(tmp_path / "node", [own], [ca]))
+    (config,) = with_tls(tmp_path, install(tmp_path / "node", [node_cert], [ca]))
     tls = {"ca": user.ca, "cert": user.certificate, "key": user.key}
     async with (
         running(config) as node,
@@ -170,7 +170,7 @@ async def test_a_client_changes_its_certificate_once_the_node_accepts_it(
             certificates = secrets_of(node).certificates
             assert certificates is not None
             newest = list(certificates.current.client_port.trust_tracker._connections)[-1:]
-            return [get_common_name(each.get_extra_info("peercert")) for each in newest]
+            return [get_common_name(transport.get_extra_info("peercert")) for transport in newest]
 
         assert await names() == ["old"]
         for early in (Minimal("early", ca, (DAY_S, 2 * DAY_S)), Minimal("foreign", new_ca)):
@@ -180,7 +180,8 @@ async def test_a_client_changes_its_certificate_once_the_node_accepts_it(
         assert await names() == ["new"]
 
 
-async def test_a_node_shows_other_groups_only_a_certificate_that_it_has_loaded(tmp_path: Path) -> None:
+async def test_sharding_succeeds_while_certificate_file_on_disk_is_not_yet_valid(tmp_path: Path) -> None:
+    """The node must present its loaded certificate to other groups, not the file on disk."""
     ca = Minimal("ca")
     (config,) = with_tls(tmp_path / "a", install(tmp_path / "first", [Minimal("node", ca)], [ca]))
     (other,) = with_tls(tmp_path / "b", install(tmp_path / "second", [Minimal("node", ca)], [ca]))
@@ -194,7 +195,7 @@ async def test_a_node_shows_other_groups_only_a_certificate_that_it_has_loaded(t
         await shard(node, client)
 
 
-async def test_a_node_waits_for_its_certificate_to_become_valid(
+async def test_secrets_load_waits_only_briefly_for_certificate_to_become_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ca = Minimal("ca")

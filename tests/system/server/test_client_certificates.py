@@ -1,4 +1,4 @@
-"""``--client-cert-auth``: no front end serves a client without a certificate, except for health probes."""
+"""Tests for ``--client-cert-auth`` on each front end, and for identifying users by their certificates."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.support.server.embedded import (
 )
 from tests.support.waiting import DEADLINE_S
 
-assert HANDLER_MODULES  # importing them fills the tables of methods
+assert HANDLER_MODULES  # importing them populates the method tables
 
 PROBES = [("GET", "/livez"), ("HEAD", "/livez"), ("GET", "/readyz"), ("GET", "/health"), ("OPTIONS", "/")]
 PROBES += [("GET", "/livez/serializable_read"), ("GET", "/readyz/linearizable_read")]
@@ -51,15 +51,15 @@ def http_client(url: str, *, has_certificate: bool) -> aiohttp.ClientSession:
 async def node(tmp_path: Path) -> AsyncIterator[Node]:
     async with Node(*requiring(tmp_path)) as started, started.client(timeout=DEADLINE_S) as client:
         await client.ready(timeout=DEADLINE_S)
-        await client.put("k", "v")  # its own client has a certificate
+        await client.put("k", "v")  # node.client() has a certificate
         yield started
 
 
-async def test_only_probes_need_no_certificate(node: Node) -> None:
-    asked = {(route.method, route.path.replace("{", "").replace("}", "")) for route in ROUTES}
-    asked |= {("POST", path) for path in JSON_METHODS} | {("GET", "/version"), ("GET", "/unknown")}
+async def test_all_routes_except_health_probes_require_client_certificate(node: Node) -> None:
+    routes = {(route.method, route.path.replace("{", "").replace("}", "")) for route in ROUTES}
+    routes |= {("POST", path) for path in JSON_METHODS} | {("GET", "/version"), ("GET", "/unknown")}
     async with http_client(node.url, has_certificate=False) as stranger:
-        for method, path in sorted(asked.difference(PROBES)):
+        for method, path in sorted(routes.difference(PROBES)):
             if (method, path) != ("GET", "/readyz/check"):
                 assert await status_of(stranger, method, path) == 401, path
         for method, path in PROBES:
@@ -69,7 +69,7 @@ async def test_only_probes_need_no_certificate(node: Node) -> None:
 @pytest.mark.parametrize(
     "request_", [("GET", "/v1/kv/k"), ("PUT", "/v1/kv/k", b"1"), ("POST", "/v3/kv/range", b'{"key":"aw=="}')]
 )
-async def test_each_connection_needs_its_own_certificate(node: Node, request_: Any) -> None:
+async def test_client_certificate_is_checked_per_connection(node: Node, request_: Any) -> None:
     async with (
         http_client(node.url, has_certificate=True) as known,
         http_client(node.url, has_certificate=False) as stranger,
@@ -79,7 +79,7 @@ async def test_each_connection_needs_its_own_certificate(node: Node, request_: A
             assert await status_of(stranger, *request_) == 401
 
 
-async def test_grpc(node: Node) -> None:
+async def test_all_grpc_methods_require_client_certificate(node: Node) -> None:
     ca, cert, key = (path.read_bytes() for path in user_files())
     address = node.url.removeprefix("https://")
 
@@ -94,8 +94,9 @@ async def test_grpc(node: Node) -> None:
     await asyncio.to_thread(call_all)
 
 
-async def test_a_token_does_not_replace_the_certificate(tmp_path: Path) -> None:
-    token, (ca, cert, key) = "0123456789abcdef" * 2, user_files()
+async def test_valid_token_without_client_certificate_is_rejected(tmp_path: Path) -> None:
+    token = "0123456789abcdef" * 2
+    ca, cert, key = user_files()
     (file := tmp_path / "root.token").write_text(token)
     async with Node(*requiring(tmp_path, root_token_file=file)) as node:
         async with AsyncClient(node.url, ca=ca, cert=cert, key=key, token=token, timeout=DEADLINE_S) as both:
@@ -106,8 +107,8 @@ async def test_a_token_does_not_replace_the_certificate(tmp_path: Path) -> None:
                 await only_token.get("k")
 
 
-async def test_a_token_names_the_user_even_with_the_certificate_of_a_node(tmp_path: Path) -> None:
-    """As for the commands in a pod."""
+async def test_token_identity_takes_precedence_over_node_certificate(tmp_path: Path) -> None:
+    """CLI commands in a pod present both."""
     ca, cert, key = node_files()
     (file := tmp_path / "root.token").write_text("0123456789abcdef" * 2)
     async with Node(*requiring(tmp_path, root_token_file=file)) as node:
@@ -115,15 +116,15 @@ async def test_a_token_names_the_user_even_with_the_certificate_of_a_node(tmp_pa
             await admin.ready(timeout=DEADLINE_S)
             await put(admin, "/v1/users/ada", {"roles": []})
             token = await create_token(admin, "ada")
-        for given, error in ((token, PermissionDenied), ("x" * 30, Unauthenticated)):
+        for credential, error in ((token, PermissionDenied), ("x" * 30, Unauthenticated)):
             async with AsyncClient(
-                node.url, ca=ca, cert=cert, key=key, token=given, timeout=DEADLINE_S
+                node.url, ca=ca, cert=cert, key=key, token=credential, timeout=DEADLINE_S
             ) as client:
                 with pytest.raises(error):
                     await client.put("k", "v")
 
 
-async def test_before_the_cluster_is_created(tmp_path: Path) -> None:
+async def test_bootstrapping_node_requires_certificate_except_for_health_probes(tmp_path: Path) -> None:
     async with (
         Node(requiring(tmp_path, 2)[0]) as node,
         node.client(learn=False, timeout=DEADLINE_S) as known,
@@ -136,13 +137,13 @@ async def test_before_the_cluster_is_created(tmp_path: Path) -> None:
             assert await response.json() == {"status": "waiting for members", "node": "n1"}
 
 
-async def test_groups_reach_each_other(tmp_path: Path) -> None:
+async def test_sharded_groups_forward_requests_with_client_cert_auth_enabled(tmp_path: Path) -> None:
     ca, cert, key = user_files()
     async with asyncio.timeout(DEADLINE_S), AsyncExitStack() as stack:
         home, other = [await stack.enter_async_context(Node(*requiring(tmp_path / name))) for name in "ab"]
         clients = [
-            AsyncClient(each.url, ca=ca, cert=cert, key=key, learn=False, timeout=DEADLINE_S)
-            for each in (home, other)
+            AsyncClient(node.url, ca=ca, cert=cert, key=key, learn=False, timeout=DEADLINE_S)
+            for node in (home, other)
         ]
         for client in clients:
             await (await stack.enter_async_context(client)).ready(timeout=DEADLINE_S)
@@ -152,12 +153,12 @@ async def test_groups_reach_each_other(tmp_path: Path) -> None:
             assert await clients[1].get(f"k{number}", timeout=DEADLINE_S) is not None
 
 
-def test_it_needs_tls(tmp_path: Path) -> None:
+def test_client_cert_auth_without_tls_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(FatalNodeError, match="--client-cert-auth needs TLS"):
         configs(tmp_path, 1, client_cert_auth=True)
 
 
-async def test_a_certificate_names_the_user(tmp_path: Path) -> None:
+async def test_client_gets_permissions_of_user_named_in_its_certificate(tmp_path: Path) -> None:
     (token_file := tmp_path / "root.token").write_text("0123456789abcdef" * 2)
     files = node_files()
     alice = user_files("alice")
@@ -181,7 +182,9 @@ async def test_a_certificate_names_the_user(tmp_path: Path) -> None:
         async with AsyncClient(node.url, ca=files.ca, cert="", learn=False, timeout=DEADLINE_S) as stranger:
             with pytest.raises(Unauthenticated, match="this cluster requires credentials"):
                 await stranger.get("app/k")
-        async with open_http_discovery(replace(config, tls_cert=None, tls_key=None, tls_ca=None)) as others:
+        async with open_http_discovery(
+            replace(config, tls_cert=None, tls_key=None, tls_ca=None)
+        ) as discovery:
             for url in (node.url, node.url.replace("https", "http")):
                 with pytest.raises((OSError, ValueError), match="If the cluster uses TLS, set --tls-cert"):
-                    await others.fetch_cluster_info(url)
+                    await discovery.fetch_cluster_info(url)

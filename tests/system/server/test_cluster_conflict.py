@@ -1,4 +1,4 @@
-"""With TLS, only a verified peer can stop a node that has just bootstrapped alone."""
+"""Tests that with TLS, only a verified peer can stop a newly bootstrapped node with a cluster conflict."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.transport.nodes import hello
 from tests.support.waiting import DEADLINE_S
 
 
-async def test_only_node_certificate_can_report_conflict(tmp_path: Path) -> None:
+async def test_cluster_conflict_stops_node_only_if_peer_has_node_certificate(tmp_path: Path) -> None:
     ca, cert, key = node_files()
     (config,) = configs(tmp_path, 1, tls_cert=cert, tls_key=key, tls_ca=ca)
     anonymous = ssl.create_default_context(cafile=ca)

@@ -1,4 +1,4 @@
-"""Nodes within a program, with real threads and sockets: the guide's example, and logging."""
+"""Tests for nodes embedded in a program, with real threads and sockets: the guide's examples and logging."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from raftkv.launcher import reserve_ports
 from tests.support.waiting import DEADLINE_S
 
-# In a process of its own: pytest has set up logging in this one.
+# Runs in a subprocess, because pytest has already configured logging in this process.
 QUIET = """
 import asyncio, logging, sys
 from raftkv import Node, node_config
@@ -31,20 +31,20 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
-def test_a_node_logs_to_the_programs_logging_and_prints_nothing_by_itself(tmp_path: Path) -> None:
+def test_embedded_node_is_silent_until_application_configures_logging(tmp_path: Path) -> None:
     listen, peer = (f"127.0.0.1:{port}" for port in reserve_ports(2))
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", QUIET, str(tmp_path), listen, peer],
         capture_output=True,
         text=True,
         timeout=DEADLINE_S,
         check=True,
     )
-    assert done.stderr == ""
-    lines = done.stdout.splitlines()
+    assert result.stderr == ""
+    lines = result.stdout.splitlines()
     fields = f"url=http://{listen} peer_listen={peer} dashboard=http://{listen}/ui"
     assert f"INFO raftkv.server.runtime: Node started {fields}" in lines
-    # A busy disk may be worth a warning.
+    # A busy disk may cause a warning.
     assert all(line.startswith(("INFO raftkv.", "WARNING raftkv.")) for line in lines)
     assert sum("Node started" in line for line in lines) == 1, "the first node was quiet"
 
@@ -58,7 +58,7 @@ def example(text: str, marker: str) -> str:
     return next(block for block in blocks if marker in block)
 
 
-def test_three_member_example_adds_a_member(tmp_path: Path) -> None:
+def test_three_member_example_prints_documented_output(tmp_path: Path) -> None:
     text = DOCUMENT.read_text()
     addresses = set(re.findall(r":[89]00\d", text))
     ports = dict(zip(addresses, reserve_ports(len(addresses)), strict=True))
@@ -71,7 +71,9 @@ def test_three_member_example_adds_a_member(tmp_path: Path) -> None:
     assert output == text.split("first run prints\n\n```\n")[1].split("```")[0]
 
 
-async def test_the_documents_examples_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_accounts_example_prints_documented_output_and_passes_its_tests(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     ports = reserve_ports(2)
     text = DOCUMENT.read_text().replace(":8001", f":{ports[0]}").replace(":9001", f":{ports[1]}")
     program = example(text, "class Accounts")

@@ -1,4 +1,4 @@
-"""Connections to other groups over real sockets, where aiohttp carries them."""
+"""Tests for ``GroupConnectionPool`` with aiohttp and real sockets."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def node() -> AsyncIterator[Node]:
 
 @pytest.fixture
 async def connections() -> AsyncIterator[GroupConnectionPool]:
-    """They trust the system's CAs."""
+    """A pool that trusts the system's CAs."""
     connections = GroupConnectionPool(None, 8)
     yield connections
     await connections.close()
@@ -38,10 +38,10 @@ async def body_of(connections: GroupConnectionPool, node: Node, request: Forward
 
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])
-async def test_a_write_whose_connection_breaks_is_sent_once(
+async def test_forwarded_write_is_not_retried_after_connection_breaks(
     connections: GroupConnectionPool, node: Node, method: str
 ) -> None:
-    """By itself, aiohttp would repeat it. It doesn't get the idle connection either."""
+    """aiohttp would retry it by default. The write must not reuse the idle connection either."""
     await body_of(connections, node, GET)
     node.status = 0
     with pytest.raises(NoResponse):
@@ -49,7 +49,7 @@ async def test_a_write_whose_connection_breaks_is_sent_once(
     assert (len(node.asked), len(node.writers)) == (2, 2)
 
 
-async def test_at_most_a_quarter_of_the_connections_stay_open(
+async def test_pool_keeps_at_most_quarter_of_its_connections_idle(
     connections: GroupConnectionPool, node: Node
 ) -> None:
     # Each response is incomplete, and so keeps its connection, until all are open.
@@ -64,7 +64,7 @@ async def test_at_most_a_quarter_of_the_connections_stay_open(
     await until(lambda: all(writer.is_closing() for writer in node.writers[2:]))
 
 
-async def test_proxies_of_the_environment_are_ignored(
+async def test_pool_ignores_environment_proxy_settings(
     connections: GroupConnectionPool, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Local addresses never have a proxy, so the test must replace the function that finds it."""
@@ -74,7 +74,9 @@ async def test_proxies_of_the_environment_are_ignored(
     assert (len(node.asked), proxy.asked) == (1, [])
 
 
-async def test_a_node_needs_a_trusted_certificate(connections: GroupConnectionPool, tmp_path: Path) -> None:
+async def test_pool_rejects_node_with_untrusted_certificate(
+    connections: GroupConnectionPool, tmp_path: Path
+) -> None:
     issued = CertificateAuthority(tmp_path).issue_node_cert(["127.0.0.1"])
     incoming = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     incoming.load_cert_chain(issued.certificate, issued.key)

@@ -1,4 +1,4 @@
-"""The log of a node's process: one JSON object per line, or readable lines on a terminal."""
+"""Tests for the JSON and console log formats of a node's process."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.support.waiting import DEADLINE_S
 
 ROOT = Path(__file__).parents[3]
-# In a process of its own: logging is set up once in a process, and for good.
+# Runs in a subprocess, because configuring logging is global and permanent.
 TALK = """
 import logging, sys, threading
 from raftkv.base import logs
@@ -37,7 +37,7 @@ logging.getLogger("asyncio").warning("slow: %d ms", 7)
 
 
 def said(level: str, log_format: str) -> list[str]:
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", TALK, level, log_format],
         cwd=ROOT,
         capture_output=True,
@@ -45,11 +45,11 @@ def said(level: str, log_format: str) -> list[str]:
         check=True,
         text=True,
     )
-    assert done.stdout == "", "stdout is for what was asked for"
-    return done.stderr.splitlines()
+    assert result.stdout == "", "stdout is for what was asked for"
+    return result.stderr.splitlines()
 
 
-def test_json_lines() -> None:
+def test_json_log_has_object_per_line_with_level_node_and_timestamp() -> None:
     lines = [json.loads(line) for line in said("info", "json")]
     assert [(line["event"], line["level"]) for line in lines] == [
         ("info", "info"),
@@ -67,12 +67,12 @@ def test_json_lines() -> None:
     assert lines[5]["logger"] == "asyncio"
 
 
-def test_the_level_is_kept() -> None:
+def test_error_level_hides_lower_raftkv_events_but_keeps_library_warnings() -> None:
     events = [json.loads(line)["event"] for line in said("error", "json")]
     assert events == ["failed", "the node stops", "a library failed", "slow: 7 ms"]
 
 
-def test_console_lines_are_for_people() -> None:
+def test_console_log_is_plain_text_and_omits_local_variables_from_tracebacks() -> None:
     text = "\n".join(said("debug", "console"))
     for words in ("debug", "from a thread", "the reason", "a library failed"):
         assert words in text
@@ -80,5 +80,5 @@ def test_console_lines_are_for_people() -> None:
     assert "password" not in text, "errors don't show variables: they may be secrets"
 
 
-def test_text_that_is_redirected_has_no_colors() -> None:
+def test_redirected_console_log_has_no_color_codes() -> None:
     assert not [line for line in said("info", "console") if "\x1b" in line]

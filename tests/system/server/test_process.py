@@ -1,4 +1,4 @@
-"""The signals that stop a node's process."""
+"""Tests for the handling of the signals that stop a node's process."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from raftkv.server.process import StopSignalHandler
 from tests.support.waiting import DEADLINE_S
 
 
-async def test_a_signal_that_comes_twice_at_once_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """``timeout 30 raftkv serve`` sends it to the process, and to the process group. The second one would end
-    the node without an answer to pending requests.
+async def test_stop_signals_within_debounce_interval_count_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """``timeout 30 raftkv serve`` signals both the process and its process group.
+
+    The duplicate would otherwise terminate the node before it responds to pending requests.
     """
     monkeypatch.setattr("raftkv.server.process._SIGNAL_DEBOUNCE_S", DEADLINE_S)
     received: asyncio.Queue[str] = asyncio.Queue()

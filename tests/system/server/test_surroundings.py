@@ -1,4 +1,4 @@
-"""A node outlasts what happens around it: a second start, a stalled reader of its log, and SIGHUP."""
+"""Tests for process robustness: a second process on the same data, stalled log readers, and SIGHUP."""
 
 from __future__ import annotations
 
@@ -47,25 +47,25 @@ def lines_until(reader: int, last: str) -> list[str]:
     return lines
 
 
-async def test_a_second_start_without_the_lock_file_changes_nothing(tmp_path: Path) -> None:
+async def test_second_process_is_rejected_even_if_lock_file_was_deleted(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (node,) = cluster.nodes
 
-        def files() -> list[int]:
-            """A start replaces these files."""
+        def inodes() -> list[int]:
+            """Return the inodes of the files that startup replaces."""
             paths = node.data_dir / "IDENTITY", max(node.data_dir.glob("wal-*.log"))
             return [path.stat().st_ino for path in paths]
 
         # While the node is paused, it can't create the file again.
         node.pause()
         (node.data_dir / "LOCK").unlink()
-        before = files()
+        before = inodes()
         second = await asyncio.to_thread(
             subprocess.run, node.command, capture_output=True, timeout=DEADLINE_S
         )
         assert second.returncode == 73
         assert b"this data directory is in use" in second.stderr
-        assert files() == before
+        assert inodes() == before
         node.resume()
         await cluster.until((node.data_dir / "LOCK").exists, "a new LOCK")
         assert (await cluster.put(node, "key", "value")).status == 201
@@ -75,7 +75,7 @@ async def test_a_second_start_without_the_lock_file_changes_nothing(tmp_path: Pa
         assert "the current log file was deleted" in node.messages()[-1]
 
 
-async def test_a_node_serves_and_exits_with_a_full_pipe(tmp_path: Path) -> None:
+async def test_node_serves_and_exits_while_its_output_pipe_is_full(tmp_path: Path) -> None:
     async with running(tmp_path, size=1, start=False) as cluster:
         (node,) = cluster.nodes
         with full_pipe() as (_, writer):
@@ -86,13 +86,13 @@ async def test_a_node_serves_and_exits_with_a_full_pipe(tmp_path: Path) -> None:
             await node.terminate()
 
 
-def test_the_last_words_reach_a_pipe() -> None:
+def test_fatal_error_is_flushed_to_stderr_pipe_before_exit() -> None:
     arguments = ["serve", "--data-dir", os.devnull]
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "raftkv", *arguments], capture_output=True, timeout=DEADLINE_S, check=False
     )
-    assert done.returncode == 73
-    assert done.stderr.startswith(b"Error: /dev/null: can't be used as data directory")
+    assert result.returncode == 73
+    assert result.stderr.startswith(b"Error: /dev/null: can't be used as data directory")
 
 
 LATE = """
@@ -105,13 +105,13 @@ print("early", file=sys.stderr)
 """
 
 
-def test_lines_of_later_exit_handlers_reach_a_pipe() -> None:
+def test_output_of_late_atexit_handler_reaches_stderr_pipe() -> None:
     command = [sys.executable, "-c", LATE, "10000"]
-    done = subprocess.run(command, capture_output=True, timeout=DEADLINE_S, check=True)
-    assert done.stderr.split() == [b"early", b"late", b"x" * 10_000]
+    result = subprocess.run(command, capture_output=True, timeout=DEADLINE_S, check=True)
+    assert result.stderr.split() == [b"early", b"late", b"x" * 10_000]
 
 
-def test_an_exit_handler_may_write_more_than_is_read() -> None:
+def test_process_exits_when_atexit_handler_overfills_unread_stderr_pipe() -> None:
     with subprocess.Popen([sys.executable, "-c", LATE, "2000000"], stderr=subprocess.PIPE) as child:
         assert child.wait(DEADLINE_S) == 0
 
@@ -129,7 +129,7 @@ input()
 
 
 @pytest.mark.parametrize("is_blocking", [True, False])
-def test_each_line_is_written_or_counted(is_blocking: bool) -> None:
+def test_every_log_line_is_written_or_counted_as_dropped_when_pipe_is_full(is_blocking: bool) -> None:
     with full_pipe() as (reader, writer):
         os.set_blocking(writer, is_blocking)
         pipe = subprocess.PIPE
@@ -151,7 +151,9 @@ def test_each_line_is_written_or_counted(is_blocking: bool) -> None:
     assert len(events) < 150
 
 
-def test_an_exit_skips_to_the_last_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exit_flush_to_full_pipe_keeps_last_ten_lines_and_counts_dropped_lines(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(stderr, "_EXIT_WAIT_S", 0.0)
     with full_pipe() as (reader, writer):
         lines = stderr.BackgroundLineWriter(writer, lambda count: f"{count} dropped")
@@ -165,7 +167,7 @@ def test_an_exit_skips_to_the_last_lines(monkeypatch: pytest.MonkeyPatch) -> Non
     assert read[:-10] in (["90 dropped"], ["line 0", "89 dropped"])
 
 
-async def test_slow_fsyncs_are_summed_up(tmp_path: Path) -> None:
+async def test_slow_fsync_warnings_are_aggregated_with_repeat_counts(tmp_path: Path) -> None:
     async with running(tmp_path, size=1, options=["--slow-fsync", "0.000001ms"]) as cluster:
         (node,) = cluster.nodes
         for number in range(30):
@@ -173,7 +175,7 @@ async def test_slow_fsyncs_are_summed_up(tmp_path: Path) -> None:
         await node.terminate()
         warnings = node.events("Slow fsync")
         assert len(warnings) < 10
-        assert sum(each.get("repeats", 1) for each in warnings) >= 30
+        assert sum(warning.get("repeats", 1) for warning in warnings) >= 30
         assert node.events()[-1]["event"] == "Stopped"
 
 
@@ -201,7 +203,7 @@ run()
 """
 
 
-async def test_sighup_never_kills_a_node(tmp_path: Path) -> None:
+async def test_node_survives_sighup_during_startup_serving_and_shutdown(tmp_path: Path) -> None:
     async with running(tmp_path, size=1, start=False) as cluster:
         (node,) = cluster.nodes
         node.program = (sys.executable, "-c", HUNG_UP)
@@ -221,7 +223,7 @@ async def test_sighup_never_kills_a_node(tmp_path: Path) -> None:
         assert await node.exit_code() == 0
 
 
-async def test_a_continuous_backup_survives_sighup_and_a_full_pipe(tmp_path: Path) -> None:
+async def test_continuous_backup_survives_sighup_and_full_stderr_pipe(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (node,) = cluster.nodes
         backup = tmp_path / "backup"
@@ -229,7 +231,7 @@ async def test_a_continuous_backup_survives_sighup_and_a_full_pipe(tmp_path: Pat
         with full_pipe() as (_, writer):
             child = await asyncio.create_subprocess_exec(*command, stderr=writer)
             try:
-                await until(lambda: any(each.is_file() for each in backup.rglob("*")), "the first object")
+                await until(lambda: any(path.is_file() for path in backup.rglob("*")), "the first object")
                 child.send_signal(signal.SIGHUP)
                 child.terminate()
                 assert await asyncio.wait_for(child.wait(), DEADLINE_S) == 0
@@ -243,14 +245,14 @@ def write_records(log: AuditLog, count: int) -> None:
         log.write(AuditRecord("", "GET", f"/{number}", query="x" * 10_000), 200)
 
 
-async def test_an_audit_log_waits_for_the_reader_of_its_pipe(tmp_path: Path) -> None:
+async def test_audit_log_retains_records_until_its_fifo_has_reader(tmp_path: Path) -> None:
     os.mkfifo(path := tmp_path / "audit")
     log = AuditLog(path, "n1")
     log.check_writable()
     write_records(log, 50)
     await until(lambda: not log._buffered_lines, "the first attempt")
 
-    # A reader that may also write sees no end of the file between two attempts.
+    # With O_RDWR, the reader sees no EOF between two write attempts.
     reader = os.open(path, os.O_RDWR)
     lines = await asyncio.to_thread(lines_until, reader, '"/49"')
     assert [json.loads(line)["path"] for line in lines] == [f"/{number}" for number in range(50)]
@@ -258,7 +260,7 @@ async def test_an_audit_log_waits_for_the_reader_of_its_pipe(tmp_path: Path) -> 
     os.close(reader)
 
 
-async def test_an_audit_log_closes_although_its_pipe_is_full(tmp_path: Path) -> None:
+async def test_audit_log_with_full_fifo_closes_and_reports_lost_records(tmp_path: Path) -> None:
     os.mkfifo(path := tmp_path / "audit")
     reader = os.open(path, os.O_RDWR)
     log = AuditLog(path, "n1")

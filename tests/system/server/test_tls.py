@@ -1,4 +1,4 @@
-"""Whole nodes with TLS: a cluster is created, replicates and grows, while its certificates are replaced."""
+"""Tests for complete nodes with TLS: certificate checks at startup, rotation under load, and joining."""
 
 from __future__ import annotations
 
@@ -25,14 +25,15 @@ REJECTED = "Rejected a connection: TLS failed"
 
 
 @pytest.mark.deep
-async def test_a_cluster_whose_certificates_are_replaced_under_load(
+async def test_cluster_rotates_certificates_under_load_without_tls_failures(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftkv.base.secret_files._POLL_INTERVAL_S", 0.02)
     authority = CertificateAuthority(tmp_path / "tls")
     files = authority.issue_node_cert([HOST])
     tls = {"tls_cert": files.certificate, "tls_key": files.key, "tls_ca": files.ca}
-    written, is_over = 0, asyncio.Event()
+    written = 0
+    is_over = asyncio.Event()
 
     async def write(node: Node, name: int) -> None:
         """Each write needs a new connection."""
@@ -69,9 +70,9 @@ async def test_a_cluster_whose_certificates_are_replaced_under_load(
             )
             async with Node(joining) as fourth:
                 await client.add_member("n4", f"{HOST}:{ports[1]}")
-                async with fourth.client(learn=False, timeout=DEADLINE_S) as own:
-                    await own.ready(timeout=DEADLINE_S)
-                    assert await own.get("0/0") is not None
+                async with fourth.client(learn=False, timeout=DEADLINE_S) as fourth_client:
+                    await fourth_client.ready(timeout=DEADLINE_S)
+                    assert await fourth_client.get("0/0") is not None
             is_over.set()
             await asyncio.gather(*writers)
 
@@ -80,7 +81,7 @@ def _count(lines: Sequence[Mapping[str, object]], event: str) -> int:
     return sum(line["event"] == event for line in lines)
 
 
-async def test_a_node_does_not_start_with_files_that_others_would_reject(tmp_path: Path) -> None:
+async def test_startup_fails_with_user_certificate_as_node_certificate(tmp_path: Path) -> None:
     user = ca().issue_user_cert("bob")
     (config,) = configs(tmp_path, 1, tls_cert=user.certificate, tls_key=user.key, tls_ca=user.ca)
     with pytest.raises(FatalNodeError, match=r"tls\.crt can't be used") as error:

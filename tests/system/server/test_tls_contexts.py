@@ -1,4 +1,4 @@
-"""The same CAs work on every Python, for nodes, peers, clients, the command line and imports."""
+"""Tests that nodes, clients, the CLI and the etcd importer accept the same CAs on every Python version."""
 
 from __future__ import annotations
 
@@ -21,14 +21,18 @@ from tests.support.waiting import DEADLINE_S
 
 
 @pytest.mark.parametrize("is_intermediate", [False, True])
-async def test_a_ca_without_key_usage(tmp_path: Path, is_intermediate: bool) -> None:
-    """If it is an intermediate one, its root isn't in any file."""
+async def test_ca_without_key_usage_is_accepted_by_peers_client_cli_and_importer(
+    tmp_path: Path, is_intermediate: bool
+) -> None:
+    """The intermediate CA's root isn't in any file."""
     ca = Minimal("ca", Minimal("root ca") if is_intermediate else None)
-    own, user = (install(tmp_path / name, [Minimal(name, ca)], [ca]) for name in ("node", "alice"))
-    tls = {"tls_cert": own.certificate, "tls_key": own.key, "tls_ca": own.ca, "client_cert_auth": True}
+    files, user = (install(tmp_path / name, [Minimal(name, ca)], [ca]) for name in ("node", "alice"))
+    tls = {"tls_cert": files.certificate, "tls_key": files.key, "tls_ca": files.ca, "client_cert_auth": True}
     settings = TlsSettings(str(user.ca), str(user.certificate), str(user.key))
     async with AsyncExitStack() as stack:
-        first, second = [await stack.enter_async_context(Node(each)) for each in configs(tmp_path, 2, **tls)]
+        first, second = [
+            await stack.enter_async_context(Node(config)) for config in configs(tmp_path, 2, **tls)
+        ]
         async with first.client() as client:
             await client.ready(timeout=DEADLINE_S)
         options = [
@@ -40,15 +44,17 @@ async def test_a_ca_without_key_usage(tmp_path: Path, is_intermediate: bool) -> 
         assert await asyncio.to_thread(EtcdSourceClient([first.url], settings, "", "").fetch_revision) >= 1
 
 
-async def test_a_node_without_certificates_joins_by_the_same_rules(
+async def test_join_discovery_without_tls_config_trusts_intermediate_system_ca(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Through a proxy with TLS, for example. It trusts the system's CAs: here an intermediate one."""
+    """A node without certificates may join through a TLS proxy, for example."""
     ca = Minimal("ca", Minimal("root ca"))
-    own = install(tmp_path / "node", [Minimal("node", ca)], [ca])
-    monkeypatch.setenv("SSL_CERT_FILE", str(own.ca))
-    (config,) = configs(tmp_path, 1, tls_cert=own.certificate, tls_key=own.key, tls_ca=own.ca)
+    files = install(tmp_path / "node", [Minimal("node", ca)], [ca])
+    monkeypatch.setenv("SSL_CERT_FILE", str(files.ca))
+    (config,) = configs(tmp_path, 1, tls_cert=files.certificate, tls_key=files.key, tls_ca=files.ca)
     async with Node(config) as node, node.client() as client:
         await client.ready(timeout=DEADLINE_S)
-        async with open_http_discovery(replace(config, tls_cert=None, tls_key=None, tls_ca=None)) as others:
-            assert b'"members"' in await others.fetch_cluster_info(node.url)
+        async with open_http_discovery(
+            replace(config, tls_cert=None, tls_key=None, tls_ca=None)
+        ) as discovery:
+            assert b'"members"' in await discovery.fetch_cluster_info(node.url)

@@ -1,4 +1,4 @@
-"""The thread in which a node makes calls that wait for a disk."""
+"""Tests for ``OsIoThread``, which runs a node's blocking disk calls."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from raftkv.server.worker import OsIoThread
 from tests.support.waiting import DEADLINE_S, until
 
 
-async def test_calls_are_made_in_order_even_if_their_caller_is_cancelled() -> None:
-    made = list[str]()
-    goes_on = threading.Event()
+async def test_io_thread_runs_calls_in_order_even_if_caller_is_cancelled() -> None:
+    calls = list[str]()
+    resume = threading.Event()
     with closing(OsIoThread("test")) as worker:
-        worker.submit(lambda: goes_on.wait(DEADLINE_S))
-        cancelled = asyncio.create_task(worker.run(lambda: made.append("cancelled")))
+        worker.submit(lambda: resume.wait(DEADLINE_S))
+        cancelled = asyncio.create_task(worker.run(lambda: calls.append("cancelled")))
         await asyncio.sleep(0)
         cancelled.cancel()
-        worker.submit(lambda: made.append("later"))
+        worker.submit(lambda: calls.append("later"))
         await until(cancelled.done)
-        assert made == []
-        goes_on.set()
-        assert await worker.run(made.copy) == ["cancelled", "later"]
+        assert calls == []
+        resume.set()
+        assert await worker.run(calls.copy) == ["cancelled", "later"]
 
 
-async def test_the_caller_gets_the_error_of_its_call() -> None:
+async def test_io_thread_propagates_exception_to_caller() -> None:
     with closing(OsIoThread("test")) as worker:
         with pytest.raises(ZeroDivisionError):
             await worker.run(lambda: 1 / 0)

@@ -1,4 +1,4 @@
-"""A seed of the simulator gives the same run in every process."""
+"""Tests that a simulator seed produces the same run in every process."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ print(digests + [each.play({SHARED}).digest for each in (shared_clients, queue_r
 
 
 @pytest.mark.deep
-def test_a_seed_gives_the_same_trace_in_any_process() -> None:
-    hash_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"  # not that of this process
-    done = subprocess.run(
+def test_seed_gives_same_digest_in_process_with_different_hash_seed() -> None:
+    hash_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"  # differs from this process
+    result = subprocess.run(
         [sys.executable, "-c", DIGESTS],
         cwd=Path(__file__).parents[3],
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
@@ -45,8 +45,8 @@ def test_a_seed_gives_the_same_trace_in_any_process() -> None:
         check=True,
         timeout=DEADLINE_S,
     )
-    own = [simulate_seed(*run).digest for run in RUNS] + [
-        each.play(SHARED).digest for each in (shared_clients, queue_run)
+    digests = [simulate_seed(*run).digest for run in RUNS] + [
+        module.play(SHARED).digest for module in (shared_clients, queue_run)
     ]
-    assert done.stdout == f"{own}\n"
-    assert len(set(own)) == len(own)
+    assert result.stdout == f"{digests}\n"
+    assert len(set(digests)) == len(digests)

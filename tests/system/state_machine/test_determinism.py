@@ -1,4 +1,4 @@
-"""The state machine gives the same results in every process."""
+"""Tests that the state machine produces the same results in every process."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.state_machine.dump import dump
 from tests.support.waiting import DEADLINE_S
 
 
-def test_hash_seeds_decide_nothing() -> None:
+def test_state_machine_results_do_not_depend_on_python_hash_seed() -> None:
     root = Path(__file__).parents[3]
     environment = {**os.environ, "PYTHONPATH": str(root)}
     processes = [

@@ -1,4 +1,4 @@
-"""The lock of a data directory, between processes."""
+"""Tests for the data directory lock across processes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftkv.storage.disk import OsFileSystem
 from tests.support.waiting import DEADLINE_S
 
 
-def test_a_second_process_is_refused_and_told_the_first_one_s_pid(tmp_path: Path) -> None:
+def test_locked_data_directory_rejects_second_process_and_reports_holder_pid(tmp_path: Path) -> None:
     first = lock_data_dir(OsFileSystem(), tmp_path)
     program = (
         "import sys; from pathlib import Path; from raftkv.errors import FatalNodeError\n"
@@ -33,7 +33,7 @@ def test_a_second_process_is_refused_and_told_the_first_one_s_pid(tmp_path: Path
     lock_data_dir(OsFileSystem(), tmp_path).release()
 
 
-def test_the_lock_dies_with_its_process(tmp_path: Path) -> None:
+def test_data_directory_lock_is_released_when_holder_is_killed(tmp_path: Path) -> None:
     program = (
         "import os, signal, sys; from pathlib import Path\n"
         "from raftkv.storage.datadir import lock_data_dir; from raftkv.storage.disk import OsFileSystem\n"

@@ -1,4 +1,4 @@
-"""The disk's thread: order, grouping, and what a failure means. Waits are on queues, with deadlines."""
+"""Tests for ``WalWriterThread``: ordering, batching, I/O failures and full disks."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.waiting import DEADLINE_S, block_until
 
 
 class Gate(FaultyFiles):
-    """Files whose sync waits for the test once ``shut``: what a slow disk does to those who queue."""
+    """A slow disk: while ``shut`` is set, each sync blocks until the test releases it."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -40,7 +40,7 @@ class Gate(FaultyFiles):
 
 
 class Owner:
-    """The caller's thread: runs what is posted, when the test says so."""
+    """Stands in for the event loop: the test decides when the writer's posted callbacks run."""
 
     def __init__(self, files: FaultyFiles, segment_bytes: int = 1 << 20, **options: int) -> None:
         self.posted: SimpleQueue[Callable[[], object]] = SimpleQueue()
@@ -59,19 +59,23 @@ class Owner:
         self.posted.get(timeout=DEADLINE_S)()
 
     def run_rest(self) -> None:
-        """After ``close``, when nothing more can come."""
+        """Run the remaining callbacks. Call this after ``close``, when no more can be posted."""
         while not self.posted.empty():
             self.posted.get()()
 
 
-def test_it_is_a_storage() -> None:
+def test_wal_writer_accepts_write_with_storage_protocol_keywords() -> None:
     owner = Owner(FaultyFiles())
     storage: interfaces.Storage = owner.disk
-    assert storage is owner.disk
-    owner.disk.close()
+    try:
+        storage.write(write=write(entry(1)), on_durable=lambda: owner.done.append(1))
+        owner.run_one()
+    finally:
+        owner.disk.close()
+    assert owner.done == [1]
 
 
-def test_a_write_completes_on_the_owner_s_thread_after_its_sync() -> None:
+def test_write_callback_is_posted_to_caller_thread_only_after_fsync() -> None:
     files = Gate()
     owner = Owner(files)
     files.shut = True
@@ -88,7 +92,7 @@ def test_a_write_completes_on_the_owner_s_thread_after_its_sync() -> None:
     owner.disk.close()
 
 
-def test_slow_fsyncs_are_counted_until_a_fast_one() -> None:
+def test_consecutive_slow_fsync_count_resets_after_fast_fsync() -> None:
     owner = Owner(FaultyFiles(), slow_fsync_ms=-1)
     counts = []
     for index, limit_ms in enumerate([-1, -1, float("inf"), -1], 1):
@@ -101,7 +105,7 @@ def test_slow_fsyncs_are_counted_until_a_fast_one() -> None:
     assert 0 < owner.disk.statistics().time_since_fsync_s < owner.disk.statistics().time_since_fsync_s
 
 
-def test_what_waits_is_one_batch_one_sync_and_one_call() -> None:
+def test_queued_writes_are_batched_into_single_write_and_fsync() -> None:
     files = Gate()
     owner = Owner(files)
     before = files.writes, files.syncs
@@ -138,7 +142,7 @@ def test_what_waits_is_one_batch_one_sync_and_one_call() -> None:
     assert statistics.appended_bytes > 100 * 64
 
 
-def test_a_group_is_bounded() -> None:
+def test_queued_writes_are_split_into_batches_by_max_batch_bytes() -> None:
     files = Gate()
     owner = Owner(files, max_batch_bytes=1000)
     before = files.syncs
@@ -152,11 +156,11 @@ def test_a_group_is_bounded() -> None:
     owner.disk.close()
     owner.run_rest()
     assert owner.done == list(range(1, 12))
-    # After the first write come groups of 3, 3, 3 and 1 writes of 400 bytes, and the manifest at the end.
+    # The first write, then batches of 3, 3, 3 and 1 writes of 400 bytes, and finally the manifest.
     assert files.syncs - before == 1 + 4 + 1
 
 
-def test_a_write_of_nothing_completes_in_order_without_a_sync() -> None:
+def test_empty_write_completes_without_fsync() -> None:
     files = FaultyFiles()
     owner = Owner(files)
     syncs = files.syncs
@@ -166,7 +170,7 @@ def test_a_write_of_nothing_completes_in_order_without_a_sync() -> None:
     owner.disk.close()
 
 
-def test_close_finishes_what_is_queued_and_takes_nothing_more() -> None:
+def test_close_flushes_queued_writes_and_ignores_later_writes() -> None:
     files = FaultyFiles()
     owner = Owner(files)
     for index in range(1, 50):
@@ -189,7 +193,7 @@ def test_close_finishes_what_is_queued_and_takes_nothing_more() -> None:
 )
 @pytest.mark.parametrize("nth", [1, 2, 5])
 @pytest.mark.parametrize("tear", TornWriteMode)
-def test_after_the_first_failure_nothing_is_acknowledged(
+def test_no_write_is_acknowledged_after_first_io_failure(
     fault: str, code: int, message: str, nth: int, tear: TornWriteMode
 ) -> None:
     files = FaultyFiles(seed=nth)
@@ -220,8 +224,7 @@ def test_after_the_first_failure_nothing_is_acknowledged(
     assert replace(recovered.log, entries=recovered.log.entries[: nth - 1]) == model
 
 
-def test_segments_go_in_their_turn() -> None:
-    """... after what was queued before is durable, and before what was queued after is written."""
+def test_compaction_runs_in_queue_order_between_writes() -> None:
     files = Gate()
     owner = Owner(files, segment_bytes=600)
     for index in range(1, 4):
@@ -244,7 +247,9 @@ def test_segments_go_in_their_turn() -> None:
     assert (recovered.log.boundary.index, indexes(recovered)) == (4, [5, 6])
 
 
-def test_a_removal_that_fails_is_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_segment_removal_is_reported_and_compaction_never_completes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def fail(path: Path) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
@@ -264,7 +269,7 @@ def test_a_removal_that_fails_is_a_failure(monkeypatch: pytest.MonkeyPatch) -> N
     assert owner.done == [1, 2, 3]
 
 
-def test_a_failure_is_posted_once_whatever_waits_behind_it() -> None:
+def test_fsync_failure_is_reported_once_for_all_queued_writes() -> None:
     files = Gate()
     owner = Owner(files, max_batch_bytes=1)
     files.shut = True
@@ -280,7 +285,7 @@ def test_a_failure_is_posted_once_whatever_waits_behind_it() -> None:
     assert (owner.done, len(owner.failures)) == ([], 1)
 
 
-def test_a_broken_invariant_is_a_failure_too() -> None:
+def test_write_with_index_gap_fails_with_internal_error_exit_code() -> None:
     owner = Owner(FaultyFiles())
     owner.write(7)
     owner.run_one()
@@ -289,8 +294,8 @@ def test_a_broken_invariant_is_a_failure_too() -> None:
     assert [getattr(failure, "exit_code", None) for failure in owner.failures] == [70]
 
 
-def test_a_closed_loop_is_no_failure() -> None:
-    """At the end of a process the loop may be gone before the last write is durable."""
+def test_write_becomes_durable_even_if_event_loop_is_closed() -> None:
+    """At process exit, the loop may close before the last write is durable."""
 
     def closed(call: Callable[[], object]) -> None:
         raise RuntimeError("Event loop is closed")
@@ -306,7 +311,7 @@ def test_a_closed_loop_is_no_failure() -> None:
     assert failures == []
 
 
-async def test_with_asyncio_and_the_real_file_system(tmp_path: Path) -> None:
+async def test_writes_to_real_disk_complete_in_order_on_event_loop_thread(tmp_path: Path) -> None:
     loop = asyncio.get_running_loop()
     wal, _ = open_wal(OsFileSystem(), tmp_path)
     failed: asyncio.Future[None] = loop.create_future()
@@ -335,8 +340,7 @@ async def test_with_asyncio_and_the_real_file_system(tmp_path: Path) -> None:
     assert indexes(recovered) == list(range(1, 301))
 
 
-def test_a_waiting_log_makes_room_by_what_may_go() -> None:
-    """Though the removal stands behind the write that waits."""
+def test_compaction_frees_space_for_earlier_write_blocked_on_full_disk() -> None:
     files = Room()
     owner = Owner(files, segment_bytes=FILE_HEADER_BYTES)
     for index in range(1, 6):
@@ -354,7 +358,7 @@ def test_a_waiting_log_makes_room_by_what_may_go() -> None:
     assert len(files.list_directory(DIRECTORY)) < segments
 
 
-def test_a_node_that_stops_does_not_wait_for_room() -> None:
+def test_close_abandons_write_blocked_on_full_disk() -> None:
     files = FaultyFiles()
     owner = Owner(files)
     owner.write(1)
@@ -370,7 +374,7 @@ def test_a_node_that_stops_does_not_wait_for_room() -> None:
     assert indexes(recovered) == [1]
 
 
-def test_a_log_at_its_limit_takes_a_vote_but_no_entry_until_the_limit_rises() -> None:
+def test_wal_at_byte_limit_accepts_vote_but_blocks_entry_until_limit_rises() -> None:
     owner = Owner(FaultyFiles())
     owner.disk.limit_appended_bytes(100)
     owner.disk.write(write(term=2, vote="n2"), lambda: owner.done.append(0))
@@ -385,7 +389,7 @@ def test_a_log_at_its_limit_takes_a_vote_but_no_entry_until_the_limit_rises() ->
 
 
 @pytest.mark.parametrize("is_waiting", [True, False])
-def test_a_log_is_discarded_except_for_its_last_segment(is_waiting: bool) -> None:
+def test_force_discard_leaves_single_segment_and_blocks_further_entries(is_waiting: bool) -> None:
     files = FaultyFiles()
     owner = Owner(files, segment_bytes=1_024)
     for index in range(1, 6):
@@ -407,7 +411,7 @@ def test_a_log_is_discarded_except_for_its_last_segment(is_waiting: bool) -> Non
     owner.disk.close()
 
 
-def test_a_log_at_its_limit_stops_without_the_waiting_writes() -> None:
+def test_close_drops_writes_blocked_by_byte_limit_without_failure() -> None:
     files = FaultyFiles()
     owner = Owner(files)
     owner.disk.limit_appended_bytes(0)

@@ -1,4 +1,4 @@
-"""Accepting connections: what the system is short of, and who has connected before the port closes."""
+"""Tests for ``TcpAcceptor``: bind errors, file descriptor exhaustion, and pending connections at close."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CLIENTS = 50
 
 
 class Echo(asyncio.Protocol):
-    transport: Any  # uvloop's are no subclasses of asyncio's
+    transport: Any  # uvloop's transports don't subclass asyncio's
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
@@ -38,42 +38,43 @@ def _runners() -> list[Callable[[Coroutine[Any, Any, None]], None]]:
 
 
 @pytest.mark.parametrize("run", _runners(), ids=lambda run: str(run.__module__))
-def test_closing_serves_who_has_connected(run: Callable[[Coroutine[Any, Any, None]], None]) -> None:
-    """Connected by the kernel, its request sent, and not accepted by us: the loop had no turn in between."""
+def test_close_serves_connections_already_in_listen_backlog(
+    run: Callable[[Coroutine[Any, Any, None]], None],
+) -> None:
+    """The event loop doesn't run between the connects and ``close``, so none has been accepted yet."""
 
-    async def scene() -> None:
+    async def scenario() -> None:
         acceptor = TcpAcceptor(Echo)
         await acceptor.open("127.0.0.1", 0)
-        at = "127.0.0.1", acceptor.port
-        clients = [socket.create_connection(at, DEADLINE_S) for _ in range(CLIENTS)]
+        address = "127.0.0.1", acceptor.port
+        clients = [socket.create_connection(address, DEADLINE_S) for _ in range(CLIENTS)]
         for number, client in enumerate(clients):
             client.sendall(b"request %02d" % number)
         await acceptor.close()
         with pytest.raises(ConnectionRefusedError):
-            socket.create_connection(at, DEADLINE_S)
+            socket.create_connection(address, DEADLINE_S)
         for number, client in enumerate(clients):
             client.settimeout(DEADLINE_S)
-            answer = await asyncio.to_thread(client.recv, 100)
-            assert answer == b"request %02d" % number
+            response = await asyncio.to_thread(client.recv, 100)
+            assert response == b"request %02d" % number
             client.close()
-        await acceptor.close()  # again: nothing
+        await acceptor.close()  # closing twice is harmless
 
-    run(scene())
+    run(scenario())
 
 
-def test_a_taken_port_is_an_error() -> None:
-    async def scene() -> None:
+def test_open_raises_if_port_is_in_use() -> None:
+    async def scenario() -> None:
         with socket.socket() as taken:
             taken.bind(("127.0.0.1", 0))
             taken.listen()
             with pytest.raises(OSError, match="in use"):
                 await TcpAcceptor(Echo).open("127.0.0.1", taken.getsockname()[1])
 
-    asyncio.run(scene())
+    asyncio.run(scenario())
 
 
-async def test_without_file_descriptors_it_listens_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    """``accept`` fails, is tried again after a moment (not in a loop), and then serves who waited."""
+async def test_accept_is_retried_after_file_descriptor_exhaustion(monkeypatch: pytest.MonkeyPatch) -> None:
     accept = socket.socket.accept
     failed = []
 
@@ -97,14 +98,14 @@ async def test_without_file_descriptors_it_listens_on(monkeypatch: pytest.Monkey
     await acceptor.close()
 
 
-async def test_closing_waits_for_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_close_waits_for_tls_handshake_in_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that has connected is served, although the node is stopping."""
     monkeypatch.setattr("raftkv.transport.tls.listener._DRAIN_TIMEOUT_S", DEADLINE_S)
-    made: list[Echo] = []
+    protocols: list[Echo] = []
 
     def protocol() -> Echo:
-        made.append(Echo())
-        return made[0]
+        protocols.append(Echo())
+        return protocols[0]
 
     current = certificates().current
     acceptor = TcpAcceptor(protocol, tls=lambda: current.client_port)
@@ -114,7 +115,7 @@ async def test_closing_waits_for_handshakes(monkeypatch: pytest.MonkeyPatch) -> 
     outgoing = ssl.MemoryBIO()
     client = current.outgoing.wrap_bio(incoming, outgoing, server_hostname=HOST)
     closing = None
-    while not made:
+    while not protocols:
         with suppress(ssl.SSLWantReadError):
             client.do_handshake()
         writer.write(outgoing.read())

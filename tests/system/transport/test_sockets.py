@@ -1,4 +1,4 @@
-"""What links between peers need of the system: sockets, their options, names, and uvloop."""
+"""Tests for peer links on real sockets: socket options, process death, DNS changes and uvloop."""
 
 from __future__ import annotations
 
@@ -40,15 +40,15 @@ N2 = NodeId("n2")
 
 
 @asynccontextmanager
-async def another_process(one: Node) -> AsyncIterator[asyncio.subprocess.Process]:
-    """n2 in a process of its own, linked with ``one`` both ways."""
+async def another_process(node: Node) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Run n2 in a subprocess, linked with ``node`` in both directions."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", _OTHER, one.address, cwd=Path(__file__).parents[3], stdout=subprocess.PIPE
+        sys.executable, "-c", _OTHER, node.address, cwd=Path(__file__).parents[3], stdout=subprocess.PIPE
     )
     try:
         assert process.stdout is not None
-        one.move_peer(N2, f"127.0.0.1:{int(await process.stdout.readline())}")
-        await until(one.connected)
+        node.move_peer(N2, f"127.0.0.1:{int(await process.stdout.readline())}")
+        await until(node.connected)
         yield process
     finally:
         with suppress(ProcessLookupError):  # the test may have killed it
@@ -68,20 +68,20 @@ asyncio.run(main())
 """
 
 
-async def test_a_killed_process_is_noticed_at_once() -> None:
-    """kill -9: the kernel closes its connections, and that is the news."""
-    one = Node("n1", {"n2": NOWHERE}, limits=replace(QUICK, ping_interval_ms=3_600_000))
-    async with running(one), another_process(one) as process:
-        # On a busy machine, a slow first attempt to connect may have been given up.
-        one.lost.clear()
-        one.changes.clear()
+async def test_killed_peer_is_detected_without_waiting_for_ping_timeout() -> None:
+    """After SIGKILL, the kernel closes the peer's connections."""
+    node = Node("n1", {"n2": NOWHERE}, limits=replace(QUICK, ping_interval_ms=3_600_000))
+    async with running(node), another_process(node) as process:
+        # On a busy machine, the first connection attempt may have timed out.
+        node.lost.clear()
+        node.changes.clear()
         process.kill()
-        await until(lambda: ("n2", "in", False) in one.changes and ("n2", "out", False) in one.changes)
-        assert one.lost == [N2]
+        await until(lambda: ("n2", "in", False) in node.changes and ("n2", "out", False) in node.changes)
+        assert node.lost == [N2]
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="Linux only")
-async def test_sockets_send_at_once_and_give_up_on_a_peer_that_acknowledges_nothing() -> None:
+async def test_link_sockets_set_tcp_nodelay_and_tcp_user_timeout() -> None:
     one, two = pair(limits=replace(QUICK, ping_interval_ms=1_234_000))
     async with running(one, two):
         await until(lambda: one.connected() and two.connected())
@@ -98,7 +98,7 @@ async def test_sockets_send_at_once_and_give_up_on_a_peer_that_acknowledges_noth
             assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 
 
-async def test_a_taken_port_is_a_start_error() -> None:
+async def test_startup_fails_if_peer_port_is_in_use() -> None:
     one = Node("n1", {})
     async with running(one):
         other = Node("n2", {}, port=one.port)
@@ -109,26 +109,28 @@ async def test_a_taken_port_is_a_start_error() -> None:
         await other.network.close()
 
 
-async def test_close_leaves_nothing_behind() -> None:
+async def test_network_close_leaks_no_tasks_or_connections() -> None:
     before = asyncio.all_tasks()
     one, two = pair()
     async with running(one, two):
         await until(lambda: one.connected() and two.connected())
-    await one.network.close()  # again: nothing happens
+    await one.network.close()  # closing twice is harmless
     assert asyncio.all_tasks() == before
     gc.collect()  # an unclosed connection would warn, and a warning is an error here
 
 
-async def test_a_peer_is_looked_for_where_its_name_leads_now(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_peer_host_name_is_resolved_again_on_each_connection_attempt(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A restarted container has another address under the same name."""
     one = Node("n1", {})
     two = listening("n2")
-    leads_to = ["127.0.0.2"]  # nobody listens there
-    asked = []
+    resolved_ips = ["127.0.0.2"]  # nobody listens there
+    lookups = []
 
     def look_up(host: str, port: int, *_: Any) -> list[Any]:
-        asked.append(host)
-        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (leads_to[0], port))]
+        lookups.append(host)
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (resolved_ips[0], port))]
 
     async with running(one, two):
         monkeypatch.setattr(socket, "getaddrinfo", look_up)
@@ -136,25 +138,25 @@ async def test_a_peer_is_looked_for_where_its_name_leads_now(monkeypatch: pytest
         # If n2 connected to n1, n1 would learn its address without a lookup.
         two.network.set_peers({N1: NOWHERE})
         one.network.set_peers({N2: f"n2.example:{two.port}"})
-        await until(lambda: asked.count("n2.example") >= 2)
+        await until(lambda: lookups.count("n2.example") >= 2)
         assert ("n2", "out", True) not in one.changes
-        leads_to[0] = "127.0.0.1"
+        resolved_ips[0] = "127.0.0.1"
         await until(lambda: ("n2", "out", True) in one.changes)
 
 
-def test_a_backlog_of_frames_does_not_block_uvloop() -> None:
-    one = frame(encode_envelopes([envelope("n2", "n1", message=Propose((bytes(1_000),)))]))
+def test_frame_backlog_is_read_in_bounded_batches_under_uvloop() -> None:
+    encoded_frame = frame(encode_envelopes([envelope("n2", "n1", message=Propose((bytes(1_000),)))]))
 
-    async def most_in_one_pass() -> int:
+    async def max_frames_per_iteration() -> int:
         node = Node("n1", {"n2": NOWHERE})
         most = 0
         count = 20_000
         async with running(node), raw_link(node) as socket, asyncio.timeout(DEADLINE_S):
             await greeted(socket)
-            write(socket, one * count)
+            write(socket, encoded_frame * count)
             while (before := len(node.frames)) < count:
                 await asyncio.sleep(0)
                 most = max(most, len(node.frames) - before)
         return most
 
-    assert uvloop.run(most_in_one_pass()) * len(one) < 512 << 10
+    assert uvloop.run(max_frames_per_iteration()) * len(encoded_frame) < 512 << 10

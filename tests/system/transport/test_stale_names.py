@@ -1,4 +1,4 @@
-"""A peer with a new IP address is reached although its name still resolves to the old one."""
+"""Tests for reaching a peer at its new IP address while DNS still returns the old address."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def stale_resolver(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def nodes(*hosts: str) -> tuple[Node, Node]:
-    """With ``hosts``, the nodes use TLS, and the certificate of the second has these."""
+    """Create two nodes. With ``hosts``, they use TLS, and the second node's certificate names those hosts."""
     first = second = None
     if hosts:
         issued = ca().issue_node_cert(list(hosts))
@@ -40,7 +40,7 @@ def nodes(*hosts: str) -> tuple[Node, Node]:
 
 
 @pytest.mark.parametrize("hosts", [(), (NAME,)])
-async def test_the_address_that_a_peer_comes_from_replaces_the_lookup(hosts: tuple[str, ...]) -> None:
+async def test_source_address_of_incoming_link_overrides_stale_dns_result(hosts: tuple[str, ...]) -> None:
     one, two = nodes(*hosts)
     async with running(one, two):
         one.move_peer("n2", f"{NAME}:{two.port}")
@@ -49,7 +49,7 @@ async def test_the_address_that_a_peer_comes_from_replaces_the_lookup(hosts: tup
         await until(lambda: two.rounds == [7])
 
 
-async def test_the_certificate_must_still_have_the_name() -> None:
+async def test_certificate_must_match_host_name_even_when_dns_is_bypassed() -> None:
     one, two = nodes("other.peers.test", HOST)
     with capture_logs() as lines:
         async with running(one, two):

@@ -1,4 +1,4 @@
-"""Nodes connect with TLS, and accept only each other. Whatever is wrong is said at both ends."""
+"""Tests for TLS on peer links: mutual verification, error logging, handshake limits and expiry."""
 
 from __future__ import annotations
 
@@ -44,15 +44,15 @@ def log_lines() -> Iterator[Lines]:
 
 
 def unchecked(issued: CertificatePaths, monkeypatch: pytest.MonkeyPatch) -> CertificateReloader:
-    """Certificates that a node wouldn't load."""
-    sound = {"notBefore": "Jan  1 00:00:00 2020 GMT", "notAfter": "Jan  1 00:00:00 2099 GMT"}
-    sound |= {"issuer": "", "subject": ""}
+    """Load certificates without the validation that a node would apply."""
+    valid = {"notBefore": "Jan  1 00:00:00 2020 GMT", "notAfter": "Jan  1 00:00:00 2099 GMT"}
+    valid |= {"issuer": "", "subject": ""}
     with monkeypatch.context() as patch:
-        patch.setattr("raftkv.transport.tls.certificates._verify_node_certificate", lambda *_: sound)
+        patch.setattr("raftkv.transport.tls.certificates._verify_node_certificate", lambda *_: valid)
         return certificates(issued)
 
 
-async def test_messages_arrive_in_order() -> None:
+async def test_messages_arrive_in_order_over_tls_link() -> None:
     one = Node("n1", {"n2": NOWHERE}, certificates=certificates())
     two = Node("n2", {"n1": NOWHERE}, certificates=certificates())
     async with running(one, two):
@@ -65,8 +65,7 @@ async def test_messages_arrive_in_order() -> None:
 
 
 @pytest.mark.parametrize("path", [LINK_PATH, BULK_PATH, SNAPSHOT_PATH, BOOTSTRAP_PATH, "/"])
-async def test_a_user_is_rejected_at_the_peer_port(log_lines: Lines, path: str) -> None:
-    """Although the same CA signs its certificate."""
+async def test_peer_port_rejects_user_certificate_signed_by_same_ca(log_lines: Lines, path: str) -> None:
     one = Node("n1", {"n2": NOWHERE}, certificates=certificates())
     tls = certificates().current.outgoing
     tls.load_cert_chain(user_files().certificate, user_files().key)
@@ -78,7 +77,7 @@ async def test_a_user_is_rejected_at_the_peer_port(log_lines: Lines, path: str) 
     assert [line["name"] for line in log_lines if line["log_level"] == "warning"] == ["alice"]
 
 
-CASES = {  # what is wrong with the second node: what a node that connects logs, and what one at the port
+CASES = {  # the second node's defect: (reason logged when connecting, reason logged when accepting)
     "another CA": (
         "its certificate is rejected: self-signed certificate",
         "doesn't trust our CA",
@@ -105,26 +104,28 @@ def wrong(case: str, monkeypatch: pytest.MonkeyPatch) -> CertificateReloader | N
 
 
 @pytest.mark.parametrize("case", CASES)
-async def test_both_logs_say_what_is_wrong(
+async def test_peer_with_invalid_tls_setup_stays_disconnected_and_reason_is_logged(
     log_lines: Lines, case: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = Node("n1", {"n2": NOWHERE}, certificates=certificates())
     two = Node("n2", {"n1": NOWHERE}, certificates=wrong(case, monkeypatch))
-    why, rejected = CASES[case]
+    connect_reason, accept_reason = CASES[case]
 
-    def is_said() -> bool:
-        told = [str(line.get("reason")) for line in log_lines if line["event"] == FAILED]
+    def is_logged() -> bool:
+        failures = [str(line.get("reason")) for line in log_lines if line["event"] == FAILED]
         logged = [f"{line['event']}: {line.get('reason')}" for line in log_lines if "remote" in line]
-        return any(each.startswith(why) for each in told) and any(rejected in each for each in ["", *logged])
+        return any(reason.startswith(connect_reason) for reason in failures) and any(
+            accept_reason in message for message in ["", *logged]
+        )
 
     async with running(one, two):
-        await until(is_said)
+        await until(is_logged)
         assert not one.connected()
         assert not two.connected()
 
 
-async def test_other_work_goes_on_between_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Clients that all connect at once must not delay heartbeats."""
+async def test_listener_yields_to_event_loop_between_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Many simultaneous connections must not delay heartbeats."""
     monkeypatch.setattr("raftkv.transport.tls.listener._HANDSHAKE_BUDGET_S", 0.0)
     done: list[str] = []
 
@@ -138,33 +139,36 @@ async def test_other_work_goes_on_between_handshakes(monkeypatch: pytest.MonkeyP
     while done.count("handshake") < 3:
         done.append("other")
         await asyncio.sleep(0)
-    assert [what for what, _ in groupby(done)] == ["other", "handshake"] * 3
+    assert [step for step, _ in groupby(done)] == ["other", "handshake"] * 3
 
 
-async def test_clients_that_give_up_in_the_queue_cost_no_handshake(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_queued_handshakes_are_skipped_for_disconnected_clients(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("raftkv.transport.tls.listener._HANDSHAKE_BUDGET_S", 0.0)
-    answered: list[None] = []
-    monkeypatch.setattr(TlsConnection, "flush_encrypted_data", lambda _: answered.append(None))
+    responses: list[None] = []
+    monkeypatch.setattr(TlsConnection, "flush_encrypted_data", lambda _: responses.append(None))
     contexts = certificates().current
     listener = TlsProtocolFactory(asyncio.Protocol, lambda: contexts.client_port)
     ends = []
     for _ in range(20):
         near, far = socket.socketpair()
-        greeting = ssl.MemoryBIO()
+        client_hello = ssl.MemoryBIO()
         with suppress(ssl.SSLWantReadError):
-            contexts.outgoing.wrap_bio(ssl.MemoryBIO(), greeting, server_hostname=HOST).do_handshake()
+            contexts.outgoing.wrap_bio(ssl.MemoryBIO(), client_hello, server_hostname=HOST).do_handshake()
         with far:
-            far.sendall(greeting.read())
+            far.sendall(client_hello.read())
         ends.append(near)
     loop = asyncio.get_running_loop()
-    accepted = await asyncio.gather(*(loop.connect_accepted_socket(listener, each) for each in ends))
+    accepted = await asyncio.gather(*(loop.connect_accepted_socket(listener, end) for end in ends))
     await until(lambda: all(transport.is_closing() for transport, _ in accepted))
-    # The first ones have their turn before the event loop sees that they have left.
-    assert len(answered) <= 3
+    # The first few handshakes run before the event loop notices the disconnects.
+    assert len(responses) <= 3
 
 
-async def test_connections_without_a_handshake_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Either after a while, or when there are too many. Nodes can connect all the time."""
+async def test_stalled_handshakes_are_evicted_or_time_out_without_blocking_peers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("raftkv.transport.tls.listener._HANDSHAKE_TIMEOUT_S", DEADLINE_S)
     one = Node("n1", {"n2": NOWHERE}, certificates=certificates())
     two = Node("n2", {"n1": NOWHERE}, certificates=certificates())
@@ -181,17 +185,17 @@ async def test_connections_without_a_handshake_end(monkeypatch: pytest.MonkeyPat
         reader, writer = await asyncio.open_connection(HOST, one.port)
         with suppress(ConnectionResetError):
             assert await reader.read() == b""
-        for _, each in (*idle, (reader, writer)):
-            each.close()
+        for _, idle_writer in (*idle, (reader, writer)):
+            idle_writer.close()
 
 
-async def test_an_attempt_that_is_cancelled_at_any_step_logs_no_error() -> None:
+async def test_cancelled_tls_connection_attempt_causes_no_event_loop_error() -> None:
     errors: list[str] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["message"]))
-    own = certificates()
+    tls = certificates()
     async with silent_server() as address, create_http_session() as session:
         for passes in range(12):
-            attempt = asyncio.ensure_future(session.get(**build_request_kwargs(PeerRoute(address), "/", own)))
+            attempt = asyncio.ensure_future(session.get(**build_request_kwargs(PeerRoute(address), "/", tls)))
             for _ in range(passes):
                 await asyncio.sleep(0)
             attempt.cancel()
@@ -204,18 +208,18 @@ async def test_an_attempt_that_is_cancelled_at_any_step_logs_no_error() -> None:
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("reason", ["it expires", "its CA is removed"])
-def test_an_outgoing_link_ends_with_the_certificate_of_its_peer(run: Any, reason: str) -> None:
-    """The peer itself has no reason to close it. Nothing is sent to the peer any more."""
+def test_outgoing_link_closes_when_peer_certificate_expires_or_loses_trust(run: Any, reason: str) -> None:
+    """The peer has no reason to close the link, so the sender must."""
 
     async def check() -> None:
         errors: list[str] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["message"]))
-        own = certificates()
-        one = Node("n1", {"n2": NOWHERE}, certificates=own)
+        reloader = certificates()
+        one = Node("n1", {"n2": NOWHERE}, certificates=reloader)
         two = Node("n2", {"n1": NOWHERE}, certificates=certificates())
         async with running(one, two):
             await until(lambda: one.bulk_up and one.connected())
-            trust = own.current.outgoing.trust_tracker
+            trust = reloader.current.outgoing.trust_tracker
             trust.untrack(one.network._listener._main_links[two.name].request.transport)  # type: ignore[arg-type]
             if reason == "it expires":
                 trust.close_expired(inf)
@@ -230,7 +234,7 @@ def test_an_outgoing_link_ends_with_the_certificate_of_its_peer(run: Any, reason
 
 
 @pytest.mark.parametrize("passes", range(6))
-def test_sending_on_a_link_that_was_just_reset_logs_no_error(passes: int) -> None:
+def test_send_on_just_reset_link_causes_no_event_loop_error(passes: int) -> None:
     async def check() -> None:
         errors: list[str] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["message"]))
@@ -249,18 +253,18 @@ def test_sending_on_a_link_that_was_just_reset_logs_no_error(passes: int) -> Non
     uvloop.run(check())
 
 
-async def test_a_certificate_is_loaded_once_it_is_valid(
+async def test_not_yet_valid_certificate_is_loaded_once_it_becomes_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The CA's clock is ahead. The failure is logged once."""
+    """The CA's clock is ahead. The failure is logged at most once."""
     monkeypatch.setattr("raftkv.base.secret_files._POLL_INTERVAL_S", 0.02)
     monkeypatch.setattr("raftkv.transport.tls.reloading._CLOCK_SKEW_S", 0)
     authority = Minimal("ca")
-    found = CertificateReloader(install(tmp_path, [Minimal("node", authority)], [authority]), HOST)
+    reloader = CertificateReloader(install(tmp_path, [Minimal("node", authority)], [authority]), HOST)
     new = Minimal("node", authority, (2, 50 * DAY_S))
     install(tmp_path, [new], [authority])
     with capture_logs() as lines:
-        following = asyncio.create_task(found.watch_files())
-        await until(lambda: found.current.expires_at_s == new.expires_at_s)
-        following.cancel()
+        watcher = asyncio.create_task(reloader.watch_files())
+        await until(lambda: reloader.current.expires_at_s == new.expires_at_s)
+        watcher.cancel()
     assert sum("not yet valid" in line.get("reason", "") for line in lines) <= 1

@@ -1,4 +1,4 @@
-"""scripts/bench queues notices a job that is lost or repeated."""
+"""Tests for ``Tally``, with which ``scripts/bench queues`` detects lost and duplicated jobs."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ tally.check_and_clear(0)
 @pytest.mark.parametrize(
     ("runs", "error"), [("10", ""), ("0", "Job 1 has run 0 times"), ("001", "Job 0 has run 2 times")]
 )
-def test_each_job_must_run_once(runs: str, error: str) -> None:
+def test_tally_fails_unless_each_job_ran_exactly_once(runs: str, error: str) -> None:
     command = [sys.executable, "-c", PROGRAM, runs]
-    ended = subprocess.run(
+    result = subprocess.run(
         command, cwd=Path(__file__).parents[4], capture_output=True, text=True, check=False
     )
-    assert (ended.returncode != 0) == bool(error), ended.stderr
-    assert error in ended.stderr
+    assert (result.returncode != 0) == bool(error), result.stderr
+    assert error in result.stderr
