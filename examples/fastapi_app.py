@@ -23,14 +23,14 @@ def log_settings(items: dict[str, raftkv.Item]) -> None:
 
 
 async def poll_feed(leadership: raftkv.AsyncLeadership) -> None:
-    """Runs in one worker at a time, and is cancelled if that loses the leadership."""
+    """Poll in one worker at a time. The task is cancelled if that worker loses leadership."""
     while True:
         log.info("Polling with token %d", leadership.fencing_token)
         await asyncio.sleep(0.5)
 
 
 async def clean_up(run: raftkv.Run) -> None:
-    """Each run of the schedule happens in only one worker."""
+    """Clean up. Each scheduled run happens in only one worker."""
     log.info("Cleaning up for %s", run.due.isoformat())
 
 
@@ -42,7 +42,7 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
             asyncio.create_task(client.schedule("clean-up", "*/2 * * * * *", clean_up, ttl=5)),
         ]
         yield
-        client.stop()  # finishes a run and resigns, so that another worker takes over at once
+        client.stop()  # finishes a run and resigns, so another worker takes over immediately
         await asyncio.gather(*tasks)
 
 

@@ -36,7 +36,7 @@ class RaftkvProvider(AbstractProvider):
             raise FlagNotFoundError(f"there is no key flags/{flag_key}")
         value = item.text if isinstance(default_value, str) else json.loads(item.text)
 
-        # The SDK checks the type, and refuses 1 for a float.
+        # The SDK checks the type, and rejects 1 for a float.
         if isinstance(default_value, float) and type(value) is int:
             value = float(value)
         return FlagResolutionDetails(value, reason=Reason.STATIC)

@@ -16,7 +16,7 @@ from difflib import unified_diff
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[1]
-# For each file that has the version, this is a pattern of what precedes it on its line.
+# Files that contain the version -> a regex for the text before the version on its line.
 VERSIONED = {
     "raftkv/__init__.py": '__version__ = "',
     "deploy/chart/Chart.yaml": "version: |appVersion: ",
@@ -33,7 +33,7 @@ class ReleaseError(Exception):
 
 
 def number(version: str) -> tuple[int, ...]:
-    """Return the numbers of a version, for comparisons. Raises ``ReleaseError``."""
+    """Parse a version into a comparable tuple. Raises ``ReleaseError``."""
     if re.fullmatch(r"\d+\.\d+\.\d+", version) is None:
         raise ReleaseError(f"a version is three numbers, such as 0.2.0, not {version!r}")
     return tuple(map(int, version.split(".")))
@@ -48,7 +48,7 @@ def released(repository: Path) -> list[str]:
 
 def release_commit(repository: Path, version: str) -> str:
     """Return the commit that made a release. A checkout may lack its tag. Raises ``ReleaseError``."""
-    # NB: the oldest commit of a shallow clone seems to add the whole changelog, so the message must fit, too.
+    # NB: a shallow clone's oldest commit appears to add the whole changelog, so match the message too.
     conditions = f"-S## {version} - ", "--fixed-strings", f"--grep=Release {version}"
     commits = git(repository, "log", "--format=%H", *conditions, "--", CHANGELOG).split()
     if not commits:
@@ -59,9 +59,9 @@ def release_commit(repository: Path, version: str) -> str:
 
 
 def previous_release(repository: Path) -> str:
-    """Return the release from which one can upgrade to the checkout. Raises ``ReleaseError``.
+    """Return the release to upgrade from when testing the checkout. Raises ``ReleaseError``.
 
-    The last release is left out while the checkout has its code: comparing the two would show nothing.
+    Skip the latest release if the checkout's code is identical, because comparing the two would show nothing.
     """
     if not (repository / ".git").exists():
         raise ReleaseError("a source archive lacks the code of earlier releases. Use a git clone")
@@ -77,9 +77,9 @@ def changes(repository: Path, version: str, day: str) -> dict[str, tuple[str, st
     if not log.partition(UNRELEASED)[2].split("\n## ")[0].strip():
         raise ReleaseError(f"{CHANGELOG} has nothing under Unreleased: say what users and operators notice")
     edits = {CHANGELOG: (log, log.replace(UNRELEASED, f"{UNRELEASED}\n## {version} - {day}\n", 1))}
-    for name, before in VERSIONED.items():
+    for name, prefix_pattern in VERSIONED.items():
         old = (repository / name).read_text("utf-8")
-        new, count = re.subn(rf"^({before})\d[\w.]*", rf"\g<1>{version}", old, flags=re.MULTILINE)
+        new, count = re.subn(rf"^({prefix_pattern})\d[\w.]*", rf"\g<1>{version}", old, flags=re.MULTILINE)
         if not count:
             raise ReleaseError(f"{name} has no version where this script expects one")
         edits[name] = old, new
@@ -87,7 +87,7 @@ def changes(repository: Path, version: str, day: str) -> dict[str, tuple[str, st
 
 
 def run_nodes(repository: Path, directory: Path) -> None:
-    """Let the checkout's build write a sample of each file format to ``directory``."""
+    """Use the checkout's code to write a sample of each file format to ``directory``."""
     script = '. scripts/venv.sh; ensure_venv dev; run_python -m tools.release_files "$1"'
     if subprocess.run(
         ["bash", "-c", script, "release.py", directory], cwd=repository, check=False
@@ -99,10 +99,10 @@ def release(
     repository: Path, version: str, *, dry_run: bool, write_samples: Callable[[Path, Path], None] = run_nodes
 ) -> None:
     """Make the release. Raises ``ReleaseError`` if it can't be made."""
-    wanted = number(version)
-    before = released(repository)
-    if before and wanted <= number(before[-1]):
-        raise ReleaseError(f"{version} must be above the last release, {before[-1]}")
+    new_version = number(version)
+    releases = released(repository)
+    if releases and new_version <= number(releases[-1]):
+        raise ReleaseError(f"{version} must be above the last release, {releases[-1]}")
     if dirty := git(repository, "status", "--porcelain"):
         raise ReleaseError(f"commit or remove these changes first:\n{dirty}")
     edits = changes(repository, version, f"{datetime.now(UTC):%Y-%m-%d}")
@@ -129,15 +129,17 @@ def release(
 
 
 def git(repository: Path, *arguments: str) -> str:
-    done = subprocess.run(["git", "-C", repository, *arguments], capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise ReleaseError(f"git {arguments[0]}: {done.stderr.strip()}")
-    return done.stdout.rstrip()
+    result = subprocess.run(
+        ["git", "-C", repository, *arguments], capture_output=True, text=True, check=False
+    )
+    if result.returncode:
+        raise ReleaseError(f"git {arguments[0]}: {result.stderr.strip()}")
+    return result.stdout.rstrip()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="release.py", description=__doc__)
-    parser.add_argument("version", help="such as 0.2.0")
+    parser.add_argument("version", help="the version to release, such as 0.2.0")
     parser.add_argument("--dry-run", action="store_true", help="show what would be changed")
     options = parser.parse_args()
     try:

@@ -1,6 +1,6 @@
-"""Look up known vulnerabilities of the pinned requirements on standard input, with pip-audit.
+"""Check the pinned requirements on standard input for known vulnerabilities, with pip-audit.
 
-Exit codes: 0 none are known, 1 some are, 3 the database couldn't be asked about all packages.
+Exit codes: 0 if none are known, 1 if some are, 3 if some packages couldn't be checked.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ DEADLINE_S = 120.0
 
 
 def report(packages: list[dict[str, Any]]) -> int:
-    """Print what pip-audit found. Returns the exit code."""
+    """Print pip-audit's findings, and return the exit code."""
     for package in packages:
-        for found in package.get("vulns", ()):
-            fixed = ", ".join(found["fix_versions"]) or "no release"
-            print(f"{package['name']} {package['version']}: {found['id']}, fixed in {fixed}")
+        for vulnerability in package.get("vulns", ()):
+            fixed = ", ".join(vulnerability["fix_versions"]) or "no release"
+            print(f"{package['name']} {package['version']}: {vulnerability['id']}, fixed in {fixed}")
     if any(package.get("vulns") for package in packages):
         return 1
     if unknown := [package["name"] for package in packages if "skip_reason" in package]:
@@ -35,17 +35,17 @@ def report(packages: list[dict[str, Any]]) -> int:
 def main() -> int:
     options = ("--require-hashes", "--disable-pip", "--progress-spinner=off", "--format=json")
     with tempfile.TemporaryDirectory(prefix="raftkv-audit-") as directory:
-        wanted = Path(directory, "requirements.txt")
-        found = Path(directory, "found.json")
-        wanted.write_text(sys.stdin.read())
-        command = [sys.executable, "-m", "pip_audit", *options, "-r", str(wanted), "-o", str(found)]
+        input_path = Path(directory, "requirements.txt")
+        output_path = Path(directory, "found.json")
+        input_path.write_text(sys.stdin.read())
+        command = [sys.executable, "-m", "pip_audit", *options, "-r", str(input_path), "-o", str(output_path)]
         try:
-            done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-            message = done.stderr.strip()
+            result = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+            message = result.stderr.strip()
         except subprocess.TimeoutExpired:
             message = f"no response within {DEADLINE_S:.0f} s"
-        if found.exists():
-            return report(json.loads(found.read_text())["dependencies"])
+        if output_path.exists():
+            return report(json.loads(output_path.read_text())["dependencies"])
     print(f"The vulnerability database can't be reached: {message.splitlines()[-1]}")
     return UNCHECKED
 

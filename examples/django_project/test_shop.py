@@ -12,7 +12,7 @@ from shop.config import config
 
 @pytest.fixture(autouse=True)
 def settings_from_git(raftkv_client: raftkv.Client) -> None:
-    """Each test begins with a store that only has the settings of the file."""
+    """Start each test with a store that holds only the settings from settings.yaml."""
     sync = [sys.executable, "-m", "raftkv", "sync", "config/", "settings.yaml", "--yes"]
     subprocess.run(sync, cwd=Path(__file__).parent, check=True)
     config.view.wait_for(raftkv_client.read("config/greeting").revision)

@@ -1,1 +1,1 @@
-"""What tests share. No test file imports from another."""
+"""Code shared by tests. No test file imports from another."""

@@ -1,4 +1,4 @@
-"""Certificates for tests. They are created once for each process."""
+"""Test certificates, created once per process."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ DAY_S = 86_400
 
 @cache
 def ca(name: str = "ca") -> CertificateAuthority:
-    """Each name has its own."""
+    """Return the CA with this name, creating it on first use."""
     directory = Path(tempfile.mkdtemp(prefix="raftkv-certificates-"))
     atexit.register(_remove, directory, os.getpid())
     return CertificateAuthority(directory / name)
 
 
-def _remove(directory: Path, owner: int) -> None:
-    if os.getpid() == owner:  # not in a forked process
+def _remove(directory: Path, owner_pid: int) -> None:
+    if os.getpid() == owner_pid:  # not in a forked process
         shutil.rmtree(directory, ignore_errors=True)
 
 
 @cache
 def node_files() -> CertificatePaths:
-    """For nodes on this machine."""
+    """Return the paths of a certificate for nodes on this machine."""
     return ca().issue_node_cert([HOST])
 
 
@@ -50,7 +50,7 @@ def user_files(name: str = "alice") -> CertificatePaths:
 
 
 def certificates(issued: CertificatePaths | None = None) -> CertificateReloader:
-    """Those of ``issued``, or of any node on this machine."""
+    """Return a reloader for ``issued``, which defaults to the shared node certificate."""
     return CertificateReloader(files_of(issued or node_files()), HOST)
 
 
@@ -59,8 +59,10 @@ def files_of(issued: CertificatePaths) -> TlsFiles:
 
 
 class Minimal:
-    """A certificate with only the extensions that it can't do without, as a plain ``openssl`` makes them. The
-    name ``node`` makes it a node's, and one that ends with ``ca`` a CA. ``valid_s``: from and to, after now.
+    """A certificate with only the required extensions, like those that plain ``openssl`` creates.
+
+    The name ``node`` makes it a node certificate, and a name ending in ``ca`` makes it a CA. ``valid_s`` is
+    the start and end of the validity period, relative to now.
     """
 
     def __init__(
@@ -69,7 +71,7 @@ class Minimal:
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = x509.Name.from_rfc4514_string(f"CN={name}")
         issuer = issuer or self
-        begins, expires = (datetime.now(UTC) + timedelta(seconds=each) for each in valid_s)
+        valid_from, expires = (datetime.now(UTC) + timedelta(seconds=offset_s) for offset_s in valid_s)
         extensions: list[x509.ExtensionType] = [
             x509.BasicConstraints(name.endswith("ca"), None),
             x509.SubjectKeyIdentifier.from_public_key(self._key.public_key()),
@@ -79,20 +81,20 @@ class Minimal:
             names = [x509.IPAddress(ip_address(HOST)), x509.UniformResourceIdentifier(NODE_URI)]
             extensions.append(x509.SubjectAlternativeName(names))
         builder = x509.CertificateBuilder(
-            issuer._name, self._name, self._key.public_key(), x509.random_serial_number(), begins, expires
+            issuer._name, self._name, self._key.public_key(), x509.random_serial_number(), valid_from, expires
         )
-        for each in extensions:
-            builder = builder.add_extension(each, critical=False)
+        for extension in extensions:
+            builder = builder.add_extension(extension, critical=False)
         self.pem = builder.sign(issuer._key, hashes.SHA256()).public_bytes(Encoding.PEM)
         self.key = self._key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
         self.expires_at_s = int(expires.timestamp())
 
 
 def install(directory: Path, chain: list[Minimal], cas: list[Minimal]) -> TlsFiles:
-    """Write the files of ``chain[0]``, or replace them."""
+    """Write or overwrite the certificate chain, the key of ``chain[0]`` and the CA bundle."""
     directory.mkdir(exist_ok=True)
     files = TlsFiles(directory / "tls.crt", directory / "tls.key", directory / "ca.crt")
-    files.certificate.write_bytes(b"".join(each.pem for each in chain))
+    files.certificate.write_bytes(b"".join(certificate.pem for certificate in chain))
     files.key.write_bytes(chain[0].key)
-    files.ca.write_bytes(b"".join(each.pem for each in cas))
+    files.ca.write_bytes(b"".join(authority.pem for authority in cas))
     return files

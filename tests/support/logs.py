@@ -1,4 +1,4 @@
-"""What nodes log within a test."""
+"""Log capture for in-process nodes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftkv.base.logs import redirect_logs
 
 @contextmanager
 def capture_logs() -> Iterator[list[MutableMapping[str, Any]]]:
-    """All messages of this process within the block, of any level: their text is ``event``."""
+    """Capture this process's log entries at all levels. An entry's message is under the key ``event``."""
     capture = LogCapture()
     logger = logging.getLogger("raftkv")
     level = logger.level

@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class LoopThread:
-    """Has the methods that ``MemoryLoop`` offers to plain tests, but with real time and real sockets."""
+    """The interface that ``MemoryLoop`` offers to synchronous tests, with real time and real sockets."""
 
     def __init__(self, new_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.SelectorEventLoop) -> None:
         self.loop = new_loop()

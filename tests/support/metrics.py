@@ -1,4 +1,4 @@
-"""Reads the pages of ``/metrics``."""
+"""Parsing of ``/metrics`` responses."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 
 def metric_in(page: str, name: str, **labels: str) -> float:
-    """Return the sum of the samples that have this name and these labels. Without any, that is 0."""
-    samples = (each for family in text_string_to_metric_families(page) for each in family.samples)
-    return sum(each.value for each in samples if each.name == name and labels.items() <= each.labels.items())
+    """Return the sum of the samples with this name and these labels, or 0 if there are none."""
+    samples = (sample for family in text_string_to_metric_families(page) for sample in family.samples)
+    return sum(
+        sample.value for sample in samples if sample.name == name and labels.items() <= sample.labels.items()
+    )

@@ -1,4 +1,4 @@
-"""Read the pages of the documentation."""
+"""Functions for reading and parsing documentation pages."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ DOCS = ROOT / "docs"
 
 
 def read(page: str) -> str:
-    """The text of a page. ``page`` is its path from the root of the repository."""
+    """Return the text of ``page``, a path relative to the repository root."""
     return (ROOT / page).read_text(encoding="utf-8")
 
 
@@ -19,10 +19,10 @@ def headings(text: str) -> list[str]:
 
 
 def section(text: str, heading: str) -> str:
-    """The text below a heading of the second level, up to the next such heading."""
+    """Return the text between a second-level heading and the next one."""
     return text.split(f"\n## {heading}\n")[1].partition("\n## ")[0]
 
 
 def blocks(text: str, language: str) -> list[str]:
-    """The blocks of code in ``language``."""
+    """Return the fenced code blocks in ``language``."""
     return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)

@@ -1,4 +1,4 @@
-"""Keeps the timeouts of real nodes from running out on a busy machine."""
+"""A fixture that keeps requests to real nodes from timing out on a busy machine."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from tests.support.waiting import DEADLINE_S
 
 @pytest.fixture(autouse=True, scope="module")
 def patient_nodes() -> Iterator[None]:
-    """Import this into a ``conftest.py``. Then requests of the nodes that start there have the tests'
-    deadline as their timeout. Elections may still happen at any time.
+    """Raise the nodes' request timeout to the test deadline.
+
+    To enable this fixture, import it into a ``conftest.py``. Elections may still happen at any time.
     """
     with pytest.MonkeyPatch.context() as patch:
         for option in ("REQUEST_TIMEOUT", "MAX_REQUEST_TIMEOUT"):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 @contextmanager
 def piped(text: str) -> Iterator[Path]:
-    """What a shell makes of ``<(echo text)``."""
+    """Yield the path of a pipe that contains ``text``, like the shell's ``<(echo text)``."""
     reader, writer = os.pipe()
     os.write(writer, f"{text}\n".encode())
     os.close(writer)

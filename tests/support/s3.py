@@ -22,7 +22,7 @@ _PASSWORD = "only-for-tests"
 
 @contextmanager
 def s3_server(directory: Path) -> Iterator[None]:
-    """Within the block, the environment says how to reach ``BUCKET``, which is empty."""
+    """Run MinIO with an empty ``BUCKET``, and point the AWS environment variables at it."""
     if (program := shutil.which("minio")) is None:
         pytest.skip("minio isn't installed (conda-forge: minio-server)")
     (directory / "data" / "backups").mkdir(parents=True)
@@ -57,7 +57,7 @@ def s3_server(directory: Path) -> Iterator[None]:
 
 
 def use_s3_at(address: str, patch: pytest.MonkeyPatch) -> None:
-    """Makes the environment name the server at ``HOST:PORT``, and nothing else about S3."""
+    """Replace all AWS environment variables with settings for the server at ``address`` (``HOST:PORT``)."""
     for name in [name for name in os.environ if name.startswith("AWS_")]:
         patch.delenv(name)
     patch.setenv("AWS_ENDPOINT_URL", f"http://{address}")

@@ -1,9 +1,8 @@
-"""How many seeds and generated examples the tests try: one setting for all of them.
+"""A single setting that scales the number of seeds and generated examples in all tests.
 
-``RAFTKV_TEST_SCALE`` multiplies the number that each test names: ``0.25`` before a commit
-(``scripts/test``), ``1`` with ``--deep`` and ``--system``, or ``50`` for a long search.
-Up to 1, every run tries the same examples. Above, hypothesis draws new ones in every run, and prints how to
-reproduce a failure.
+``RAFTKV_TEST_SCALE`` multiplies each test's base count: ``0.25`` before a commit (``scripts/test``), ``1``
+with ``--deep`` and ``--system``, or ``50`` for a long search. Up to 1, every run tries the same examples.
+Above 1, Hypothesis draws new examples in every run, and prints how to reproduce a failure.
 """
 
 from __future__ import annotations
@@ -20,11 +19,11 @@ SCALE = float(os.environ.get("RAFTKV_TEST_SCALE", "1"))
 
 
 def scaled(count: int) -> int:
-    """``count`` times the scale, at least 1."""
+    """Return ``count`` times the scale, but at least 1."""
     return max(1, round(count * SCALE))
 
 
-# No health check and no deadline may depend on how fast this machine is, or how busy.
+# Health checks and deadlines must not depend on the machine's speed or load.
 settings.register_profile(
     "raftkv",
     max_examples=scaled(100),
@@ -44,17 +43,17 @@ settings.load_profile("raftkv")
 
 
 def examples(count: int, **options: Any) -> settings:
-    """Settings for a hypothesis test that tries ``count`` examples at scale 1. ``options``: further ones."""
+    """Return Hypothesis settings for ``count`` examples at scale 1, plus any other ``options``."""
     return settings(max_examples=scaled(count), **options)
 
 
 def spread(cases: Iterable[object], every: int) -> list[ParameterSet]:
-    """For ``parametrize``: every ``every``-th of these cases runs always, the others only in depth."""
+    """Build ``parametrize`` values. One in ``every`` cases always runs; the rest are marked ``deep``."""
     return spread_rows([(case,) for case in cases], every)
 
 
 def spread_rows(rows: Iterable[Iterable[object]], every: int) -> list[ParameterSet]:
-    """As ``spread``, for cases of several parameters."""
+    """Do the same as ``spread`` for cases with several parameters."""
     return [
         pytest.param(*row, marks=() if number % every == 0 else pytest.mark.deep)
         for number, row in enumerate(rows)

@@ -1,10 +1,10 @@
-"""The event loop of unit tests: the simulator's loop and sockets, without its faults.
+"""The event loop for unit tests: the simulator's loop and sockets, without fault injection.
 
-The clock jumps to the next timer when there is nothing else to do. So an hour takes no time, and a busy
-machine gives the same result as a quiet one. A test that waits for what can't happen fails at once.
+When the loop is idle, the clock jumps to the next timer. So an hour takes no real time, and results don't
+depend on machine load. A deadlocked test fails immediately.
 
-Async tests run on this loop as on any other. A plain test takes the fixture ``loop``, which only runs while
-the test waits: in ``run``, in ``skip``, or in a call of a socket that ``connect`` has returned.
+Async tests run on this loop as on any other. Synchronous tests use the ``loop`` fixture, which only runs
+while the test blocks: in ``run``, in ``skip``, or on a socket returned by ``connect``.
 """
 
 from __future__ import annotations
@@ -29,13 +29,14 @@ from raftkv.transport.tls.reloading import CertificateReloader
 
 T = TypeVar("T")
 
-WINDOW_BYTES = 256 << 10  # how much a connection holds unread before its writer must wait
-_START_MS = 1_000_000.0  # real clocks don't begin at 0 either
+WINDOW_BYTES = 256 << 10  # unread bytes that a connection buffers before its writer must wait
+_START_MS = 1_000_000.0  # real clocks don't start at 0 either
 
-# A blocking read gives up before a server closes an idle connection, which would look like an answer.
+# A blocking read must time out before the server closes the idle connection, or the test could mistake the
+# close for a response.
 _READ_DEADLINE_S = 60.0
 
-# Timers that repeat keep a loop busy while its test hangs. No test that ends needs so many events.
+# Periodic timers keep the loop busy even if the test hangs. No terminating test needs this many events.
 _MAX_EVENTS = 5_000_000
 
 
@@ -45,29 +46,30 @@ class _Loopback(SocketNetwork):
 
 
 class MemoryLoop(VirtualLoop):
-    """One host, on which all names and addresses are local. ``sockets`` knows each listener by its port as a
-    string, for example to cut or to slow down its connections.
+    """A virtual-time loop for a single host, on which all names and addresses are local.
+
+    ``sockets`` identifies each listener by its port as a string, for example to cut or delay its connections.
     """
 
     def __init__(self) -> None:
         self.world = SimWorld(seed=0)
         super().__init__(self.world, "127.0.0.1", get_disk_wait_s=self._tick_executor_clock)
-        # A call in an executor runs on the loop's own thread. Its result arrives this much later.
+        # Executor calls run on the loop's own thread. Their results are delayed by this duration.
         self.executor_call_s = 0.0
         self._executor_clock_s = 0.0
         self.world.now_ms = _START_MS
         self.sockets = _Loopback(self.world)
         self.sockets.window_bytes = WINDOW_BYTES
-        # These are the errors of callbacks and tasks that no code has seen. Each one fails the test.
+        # Unhandled exceptions from callbacks and tasks. Any entry fails the test.
         self.complaints: list[dict[str, Any]] = []
         self.set_exception_handler(lambda _, context: self.complaints.append(context))
         self._ports = count(10_001)
         self._generators: WeakSet[AsyncGenerator[Any, Any]] = WeakSet()
 
-    # -- for plain tests -----------------------------------------------------------------------------------
+    # -- for synchronous tests -----------------------------------------------------------------------------
 
     def run_until(self, condition: Callable[[], object], within_s: float = inf) -> None:
-        """Run until ``condition`` holds. Raises ``TimeoutError`` if it can't, or takes over ``within_s``."""
+        """Run until ``condition`` holds. Raise ``TimeoutError`` on a hang, or after ``within_s``."""
         assert not self.is_running(), "An async test must use await, and can't block"
         deadline_ms = self.world.now_ms + 1000 * within_s
         hooks = sys.get_asyncgen_hooks()
@@ -85,7 +87,7 @@ class MemoryLoop(VirtualLoop):
             sys.set_asyncgen_hooks(*hooks)
 
     def start(self, work: Awaitable[T]) -> Pending[T]:
-        """Begin ``work``. It proceeds whenever the loop runs."""
+        """Schedule ``work``. It makes progress whenever the loop runs."""
         return Pending(self, asyncio.ensure_future(work, loop=self))
 
     def run(self, work: Awaitable[T]) -> T:
@@ -94,15 +96,15 @@ class MemoryLoop(VirtualLoop):
 
     def call(self, function: Callable[..., T], *args: object) -> T:
         """Call ``function`` now, as if from a callback of this loop."""
-        before = get_running_loop_or_none()
+        previous_loop = get_running_loop_or_none()
         set_running_loop(self)
         try:
             return function(*args)
         finally:
-            set_running_loop(before)
+            set_running_loop(previous_loop)
 
     def skip(self, seconds: float) -> None:
-        """Run for so long."""
+        """Run the loop for ``seconds`` of virtual time."""
         self.run(asyncio.sleep(seconds))
 
     def listen(
@@ -112,7 +114,7 @@ class MemoryLoop(VirtualLoop):
         certificates: CertificateReloader | None = None,
         on_shortage: object = None,
     ) -> Listener:
-        """Accept connections at ``port``, or at a free one. With ``certificates``, they use TLS."""
+        """Accept connections on ``port``, or on a free port if it is 0. ``certificates`` enables TLS."""
         if certificates is not None:
             protocol = cast(Any, TlsProtocolFactory(protocol, lambda: certificates.current.client_port))
         port = port or next(self._ports)
@@ -122,13 +124,13 @@ class MemoryLoop(VirtualLoop):
         return Listener(self.sockets, port)
 
     def connect(self, port: int) -> BlockingSocket:
-        """Raises ``ConnectionRefusedError`` if nothing listens at ``port``."""
+        """Connect to ``port``. Raise ``ConnectionRefusedError`` if nothing is listening."""
         socket = BlockingSocket(self)
         self.run(self.create_connection(lambda: socket, port=port))
         return socket
 
     def finish(self) -> None:
-        """End all tasks and connections, after the test and its fixtures."""
+        """Reset all connections and cancel all tasks, once the test and its fixtures have finished."""
         self.sockets.reset_connections(self)
         while tasks := [task for task in self._tasks if not task.done()]:
             for task in tasks:
@@ -159,19 +161,21 @@ class MemoryLoop(VirtualLoop):
         return self._exception_handler
 
     def set_debug(self, enabled: bool) -> None:
-        """Debug mode would only report callbacks that are slow in real time."""
+        """Do nothing: debug mode would only report callbacks that are slow in real time."""
 
     async def shutdown_asyncgens(self) -> None:
-        await asyncio.gather(*(each.aclose() for each in list(self._generators)), return_exceptions=True)
+        await asyncio.gather(
+            *(generator.aclose() for generator in list(self._generators)), return_exceptions=True
+        )
 
     async def shutdown_default_executor(self, *args: object) -> None:
-        """There are no threads to wait for."""
+        """Do nothing: there are no threads to wait for."""
 
     def close(self) -> None:
-        """pytest-asyncio calls this while the test's plain fixtures still need the loop: see ``finish``."""
+        """Do nothing: pytest-asyncio calls this while sync fixtures still need the loop. See ``finish``."""
 
     def _tick_executor_clock(self) -> float:
-        """The loop reads this clock before and after each call in an executor."""
+        """Advance and return the clock that the loop reads before and after each executor call."""
         self._executor_clock_s += self.executor_call_s
         return self._executor_clock_s
 
@@ -181,7 +185,7 @@ class MemoryLoop(VirtualLoop):
 
 
 class Pending(Generic[T]):
-    """Work that a plain test has started. It resembles ``concurrent.futures.Future``."""
+    """The result of work started by a synchronous test, similar to ``concurrent.futures.Future``."""
 
     def __init__(self, loop: MemoryLoop, future: asyncio.Future[T]) -> None:
         self._loop = loop
@@ -196,7 +200,7 @@ class Pending(Generic[T]):
 
 
 class Listener:
-    """A port that accepts connections in memory. It resembles ``TcpAcceptor``."""
+    """An in-memory listening port, similar to ``TcpAcceptor``."""
 
     def __init__(self, sockets: SocketNetwork, port: int) -> None:
         self.port = port
@@ -207,7 +211,7 @@ class Listener:
 
 
 class Server:
-    """What ``asyncio.start_server`` returns. It is also its own only socket."""
+    """The in-memory result of ``asyncio.start_server``. It doubles as its own listening socket."""
 
     def __init__(self, sockets: SocketNetwork, port: int) -> None:
         self.port = port
@@ -227,13 +231,13 @@ class Server:
         self._listeners.pop(str(self.port), None)
 
     async def wait_closed(self) -> None:
-        """Closing takes no time."""
+        """Return immediately, because closing is synchronous."""
 
 
 class BlockingSocket(io.RawIOBase, asyncio.Protocol):
-    """A connection in memory with the methods of a blocking socket. Each call runs the loop until it is done.
+    """An in-memory connection with a blocking socket's methods. Each call runs the loop until it completes.
 
-    Data is only read while the test waits for some, so a test that doesn't read is a slow client.
+    Data is only read while the test waits for it, so a test that doesn't read acts as a slow client.
     """
 
     def __init__(self, loop: MemoryLoop) -> None:
@@ -255,7 +259,8 @@ class BlockingSocket(io.RawIOBase, asyncio.Protocol):
         return True
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._has_ended, self._error = True, exc
+        self._has_ended = True
+        self._error = exc
 
     def sendall(self, data: bytes) -> None:
         if self._transport.is_closing():
@@ -264,7 +269,7 @@ class BlockingSocket(io.RawIOBase, asyncio.Protocol):
         self._loop.run_until(lambda: not self._transport.get_write_buffer_size(), _READ_DEADLINE_S)
 
     def shutdown(self, how: int) -> None:
-        """Send nothing more."""
+        """Close the sending side of the connection."""
         self._transport.write_eof()
 
     def recv(self, size_bytes: int) -> bytes:
@@ -299,16 +304,16 @@ async def advance(ms: float) -> None:
 
 
 async def settle() -> None:
-    """Let everything run that can without waiting for a timer."""
+    """Run the callbacks and tasks that can proceed without waiting for a timer."""
     for _ in range(20):
         await asyncio.sleep(0)
 
 
 def stand_still(ms: float) -> None:
-    """Let virtual time pass as for a process that is paused: no timer runs meanwhile."""
+    """Advance virtual time without running timers, as if the process were paused."""
     cast(MemoryLoop, asyncio.get_running_loop()).world.now_ms += ms
 
 
 def after(delay_ms: float) -> float:
-    """A deadline: the loop's time after ``delay_ms``."""
+    """Return the deadline ``delay_ms`` from now, in loop time."""
     return asyncio.get_running_loop().time() + delay_ms / 1000

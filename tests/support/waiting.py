@@ -1,4 +1,4 @@
-"""How tests wait: for a condition, and with one deadline."""
+"""Functions that poll for a condition, and the deadline that all tests share."""
 
 from __future__ import annotations
 
@@ -26,31 +26,31 @@ async def until(condition: Callable[[], T | None], what: str = "", deadline_s: f
 async def until(
     condition: Callable[[], Awaitable[T | None] | T | None], what: str = "", deadline_s: float = DEADLINE_S
 ) -> T:
-    """Return the first true result of ``condition``, which may be a coroutine function.
+    """Poll ``condition``, which may be a coroutine function, and return its first truthy result.
 
-    Raises ``AssertionError`` after ``deadline_s`` by the event loop's clock. Its message names ``what``.
-    Tests keep the default. Only tools, which measure and may run for hours, have deadlines of their own.
+    Raise an ``AssertionError`` that mentions ``what`` after ``deadline_s`` of loop time. Tests keep the
+    default deadline. Only measurement tools, which may run for hours, set their own.
     """
-    pauses = _pauses(asyncio.get_running_loop().time, what, deadline_s)
+    delays = _pauses(asyncio.get_running_loop().time, what, deadline_s)
     while True:
-        found = condition()
-        if found := await found if inspect.isawaitable(found) else found:
-            return cast(T, found)
-        await asyncio.sleep(next(pauses))
+        result = condition()
+        if result := await result if inspect.isawaitable(result) else result:
+            return cast(T, result)
+        await asyncio.sleep(next(delays))
 
 
 def block_until(condition: Callable[[], T | None], what: str = "") -> T:
-    """The blocking form of ``until``, for system tests that have no event loop."""
-    pauses = _pauses(time.monotonic, what, DEADLINE_S)
-    while not (found := condition()):
-        time.sleep(next(pauses))
-    return found
+    """Poll like ``until``, but block. This is for system tests without an event loop."""
+    delays = _pauses(time.monotonic, what, DEADLINE_S)
+    while not (result := condition()):
+        time.sleep(next(delays))
+    return result
 
 
 def _pauses(now_s: Callable[[], float], what: str, within_s: float) -> Iterator[float]:
     deadline_s = now_s() + within_s
-    pause_s = _FIRST_PAUSE_S
+    delay_s = _FIRST_PAUSE_S
     while now_s() < deadline_s:
-        yield pause_s
-        pause_s = min(1.5 * pause_s, _LONGEST_PAUSE_S)
+        yield delay_s
+        delay_s = min(1.5 * delay_s, _LONGEST_PAUSE_S)
     raise AssertionError(f"Gave up after {within_s:g} s of waiting for {what or 'a condition'}")

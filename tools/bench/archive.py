@@ -1,7 +1,7 @@
-"""Measure what the history on disk costs.
+"""Measure the overhead of the on-disk history archive.
 
-Goals: PUTs reach 0.85 times the rate without an archive. With 10 million changes, a node takes at most 1.1
-times the memory, and one key's history at most twice as long, as with 100,000.
+Goals: PUT throughput is at least 0.85 times that without an archive. Going from 100,000 to 10 million changes
+multiplies a node's memory by at most 1.1, and the time to read one key's history by at most 2.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ VALUE_BYTES = 64
 CONNECTIONS = 64
 FEW_CHANGES = 100_000
 VERSIONS = 10
-# NB: by default, the log in memory grows by 64 MiB between snapshots, whatever the archive does.
+# By default, the in-memory log grows by 64 MiB between snapshots, regardless of the archive.
 GROWING = ("--archive-bytes", str(16 << 30), "--snapshot-bytes", str(4 << 20), "--snapshot-margin-bytes", "0")
 
 
 class Size(NamedTuple):
-    """A node after so many changes. ``history_ms``: the median time for one key's history."""
+    """A node's footprint after ``changes`` changes, and the median time to read one key's history."""
 
     changes: int
     disk_bytes: int
@@ -42,29 +42,29 @@ class Size(NamedTuple):
 
 
 async def compare_puts(options: argparse.Namespace) -> tuple[str, list[str]]:
-    """Returns the table, and the missed goals."""
+    """Compare PUT throughput with and without the archive. Return the table and the missed goals."""
     async with (
         running_cluster(options.directory) as with_archive,
-        running_cluster(options.directory, options=("--archive-bytes", "0")) as without,
+        running_cluster(options.directory, options=("--archive-bytes", "0")) as without_archive,
     ):
-        urls = [(await each.leader()).url for each in (with_archive, without)]
+        urls = [(await cluster.leader()).url for cluster in (with_archive, without_archive)]
         rates: list[list[float]] = [[], []]
         for url in urls:
             await write_keys("raftkv", url, KEYS, VALUE_BYTES)
         for _ in range(options.repetitions):
-            for url, found in zip(urls, rates, strict=True):
+            for url, samples in zip(urls, rates, strict=True):
                 request = ("raftkv", "put", str(KEYS), str(VALUE_BYTES))
-                found.append((await run_wrk([url], request, CONNECTIONS, options.seconds)).per_second)
-    ours, plain = map(statistics.median, rates)
+                samples.append((await run_wrk([url], request, CONNECTIONS, options.seconds)).per_second)
+    rate, baseline = map(statistics.median, rates)
     table = (
         "| PUTs/s with the archive | without | ratio |\n|---:|---:|---:|\n"
-        f"| {ours:,.0f} | {plain:,.0f} | {ours / plain:.2f} |\n"
+        f"| {rate:,.0f} | {baseline:,.0f} | {rate / baseline:.2f} |\n"
     )
-    return table, [f"PUTs reach {ours / plain:.2f} times the rate"] if ours < LEAST_RATE * plain else []
+    return table, [f"PUTs reach {rate / baseline:.2f} times the rate"] if rate < LEAST_RATE * baseline else []
 
 
 async def grow(cluster: Cluster, key: str, changes: int) -> Size:
-    """Make so many changes, with the versions of ``key`` among them."""
+    """Write ``changes`` changes, interleaved with versions of ``key``, and then measure the node."""
     (node,) = cluster.nodes
     for version in range(VERSIONS):
         await cluster.put(node, key, str(version))
@@ -72,17 +72,17 @@ async def grow(cluster: Cluster, key: str, changes: int) -> Size:
             await write_keys("raftkv", node.url, KEYS, VALUE_BYTES)
     times_ms = []
     for _ in range(50):
-        began = time.perf_counter()
-        reply = await cluster.request("GET", node, f"/v1/history?key={key}")
-        times_ms.append((time.perf_counter() - began) * 1000)
-        assert len(reply.body["versions"]) == VERSIONS, reply
+        start_s = time.perf_counter()
+        response = await cluster.request("GET", node, f"/v1/history?key={key}")
+        times_ms.append((time.perf_counter() - start_s) * 1000)
+        assert len(response.body["versions"]) == VERSIONS, response
     status = await cluster.running_status(node)
     memory_bytes = resident_bytes(node.pid)
     return Size(status["revision"], status["archive"]["bytes"], memory_bytes, statistics.median(times_ms))
 
 
 async def compare_sizes(options: argparse.Namespace) -> tuple[str, list[str]]:
-    """Returns the table, and the missed goals."""
+    """Compare a small archive with a large one. Return the table and the missed goals."""
     async with running_cluster(options.directory, size=1, options=GROWING) as cluster:
         few = await grow(cluster, "few", FEW_CHANGES)
         many = await grow(cluster, "many", options.changes)
@@ -96,15 +96,17 @@ async def compare_sizes(options: argparse.Namespace) -> tuple[str, list[str]]:
         "memory": (many.memory_bytes / few.memory_bytes, MOST_MEMORY),
         "time": (many.history_ms / few.history_ms, MOST_TIME),
     }
-    return table, [f"{ratio:.2f} times the {what}" for what, (ratio, most) in ratios.items() if ratio > most]
+    return table, [
+        f"{ratio:.2f} times the {metric}" for metric, (ratio, limit) in ratios.items() if ratio > limit
+    ]
 
 
 async def run(options: argparse.Namespace) -> int:
     require_tools(wrk="wrk")
     tables = []
     missed = []
-    for compare, is_wanted in ((compare_puts, options.repetitions), (compare_sizes, options.changes)):
-        if is_wanted:
+    for compare, is_enabled in ((compare_puts, options.repetitions), (compare_sizes, options.changes)):
+        if is_enabled:
             table, missed_here = await compare(options)
             say(table)
             tables.append(table)
@@ -117,10 +119,12 @@ async def run(options: argparse.Namespace) -> int:
 
 
 def main(arguments: Sequence[str] | None) -> int:
-    parser = make_parser("bench archive", "Measure what the history on disk costs.")
-    parser.add_argument("--seconds", type=int, default=5, help="of each run of PUTs")
-    parser.add_argument("--repetitions", type=int, default=5, help="of the PUTs; 0 leaves them out")
-    parser.add_argument("--changes", type=int, default=10_000_000, help="in the large archive; 0: none")
+    parser = make_parser("bench archive", "Measure the overhead of the on-disk history archive.")
+    parser.add_argument("--seconds", type=int, default=5, help="duration of each PUT run")
+    parser.add_argument("--repetitions", type=int, default=5, help="number of PUT runs; 0 skips them")
+    parser.add_argument(
+        "--changes", type=int, default=10_000_000, help="number of changes in the large archive; 0 skips it"
+    )
     parser.add_argument("--write", action="store_true", help="update docs/reference/benchmarks.md")
     options = parser.parse_args(arguments)
     if options.write and not (options.repetitions and options.changes):

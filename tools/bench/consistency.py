@@ -1,7 +1,8 @@
-"""Measure what reads cost at each consistency level, on the leader and on a follower, with wrk.
+"""Benchmark of reads at each consistency level, on the leader and on a follower, with wrk.
 
-The levels take turns, and results are medians. It also measures read-your-writes: a stale read of a new write
-through a follower, with ``min_revision``. With ``--write``, the table goes into docs/guide/consistency.md.
+Runs of the levels are interleaved, and results are medians. The benchmark also measures read-your-writes: a
+stale read of a new write through a follower, with ``min_revision``. With ``--write``, the table goes into
+docs/guide/consistency.md.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ LOAD_POLL_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class Level:
-    """A kind of read. In ``query``, ``{revision}`` is the current revision."""
+    """A consistency level and a target node. In ``query``, ``{revision}`` is the current revision."""
 
     name: str
     query: str
@@ -60,7 +61,7 @@ Results = Mapping[Level, Mapping[int, Sequence[Run]]]
 
 @dataclass(frozen=True, slots=True)
 class ReadYourWrites:
-    """Latencies in ms: of writes through the leader, and of reading them through a follower."""
+    """Latencies of writes through the leader, and of reading them back through a follower."""
 
     write_ms: Sequence[float]
     read_ms: Sequence[float]
@@ -78,7 +79,7 @@ async def measure(
         session.get(f"{leader.url}/v1/kv/key00000") as response,
     ):
         revision = response.headers["Raftkv-Revision"]
-    for turn in range(1, options.repetitions + 1):
+    for repetition in range(1, options.repetitions + 1):
         for level in levels:
             for connections in options.connections:
                 node = leader if level.on_leader else follower
@@ -89,7 +90,7 @@ async def measure(
                     raise RunError(f"{run.failed} reads failed at level {level.name}: {run.errors}")
                 results[level][connections].append(run)
                 say(
-                    f"turn {turn}  {level.name:27} {level.target:9} {connections:3} connections:"
+                    f"turn {repetition}  {level.name:27} {level.target:9} {connections:3} connections:"
                     f" {run.per_second:8,.0f}/s  p50 {run.p50_ms:6.2f} ms  p99 {run.p99_ms:6.2f} ms"
                 )
     return results
@@ -120,12 +121,12 @@ def format_ms(values: Sequence[float]) -> str:
 
 
 def cpu_us(run: Run, seconds: float) -> float:
-    """CPU time per read on all nodes together; NaN if unknown."""
+    """Return the CPU time per read, summed over all nodes, or NaN if it is unknown."""
     used_s = sum(run.cpu_s.values()) if run.cpu_s else float("nan")
     return used_s / (run.per_second * seconds) * 1e6
 
 
-def table(results: Results, own: ReadYourWrites, load: float, options: argparse.Namespace) -> str:
+def table(results: Results, timings: ReadYourWrites, load: float, options: argparse.Namespace) -> str:
     columns = [f"{number} conn.: reads/s | p50 ms | p99 ms | CPU µs" for number in options.connections]
     lines = [f"| level | sent to | {' | '.join(columns)} |", "|---|---|" + "--:|" * (4 * len(columns))]
     for level, by_connections in results.items():
@@ -141,14 +142,14 @@ def table(results: Results, own: ReadYourWrites, load: float, options: argparse.
         f" same {os.cpu_count()}"
         f" cores, load average {load:.1f} at the start. Medians of {options.repetitions} runs of"
         f" {options.seconds} s. CPU µs: CPU time per read, on all nodes together."
-        f" A write through the leader took {format_ms(own.write_ms)}; reading it through a follower with"
-        f" `min_revision`, right after the response, took {format_ms(own.read_ms)}."
+        f" A write through the leader took {format_ms(timings.write_ms)}; reading it through a follower with"
+        f" `min_revision`, right after the response, took {format_ms(timings.read_ms)}."
     )
     return "\n".join([*lines, "", textwrap.fill(notes, 100), ""])
 
 
 async def wait_for_low_load(max_load: float, timeout_s: float) -> float:
-    """Wait until the load average is below ``max_load``, or for ``timeout_s``. Return it."""
+    """Wait up to ``timeout_s`` for a load average below ``max_load``, and return the last reading."""
     deadline_s = time.monotonic() + timeout_s
     while (load := load_average()) >= max_load and time.monotonic() < deadline_s:  # noqa: ASYNC110
         await asyncio.sleep(LOAD_POLL_S)
@@ -166,10 +167,10 @@ async def run(options: argparse.Namespace) -> int:
         await write_keys("raftkv", leader.url, options.keys, options.value_bytes)
         await cluster.caught_up(follower)
         results = await measure(leader, follower, cluster.nodes, options)
-        own = await measure_read_your_writes(leader, follower, options.own_writes)
+        timings = await measure_read_your_writes(leader, follower, options.own_writes)
         if await cluster.leader() is not leader:
             raise RunError("The leader has changed, so the results are invalid")
-    text = table(results, own, load, options)
+    text = table(results, timings, load, options)
     say(f"\n{text}")
     if options.write is not None:
         write_section("scripts/bench consistency", [text], options.write)
@@ -180,8 +181,8 @@ def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser("bench consistency", "Measure what reads cost at each consistency level.")
     parser.add_argument("--seconds", type=int, default=4, help="duration of a run")
     parser.add_argument("--repetitions", type=int, default=3, help="runs of each level")
-    parser.add_argument("--connections", type=int, nargs="+", default=[64, 1], help="numbers to measure with")
-    parser.add_argument("--threads", type=int, default=1, help="threads of wrk")
+    parser.add_argument("--connections", type=int, nargs="+", default=[64, 1], help="connection counts")
+    parser.add_argument("--threads", type=int, default=1, help="number of wrk threads")
     parser.add_argument(
         "--only", nargs="+", choices=sorted({level.name for level in LEVELS}), help="only these levels"
     )
@@ -190,7 +191,7 @@ def main(arguments: Sequence[str] | None) -> int:
     parser.add_argument("--keys", type=int, default=1000, help="number of keys")
     parser.add_argument("--value-bytes", type=int, default=64, help="size of a value")
     parser.add_argument("--max-load", type=float, default=2.5, help="wait for a load average below this")
-    parser.add_argument("--patience", type=float, default=0.0, help="how long to wait for it, in seconds")
+    parser.add_argument("--patience", type=float, default=0.0, help="seconds to wait for --max-load")
     parser.add_argument(
         "--write",
         type=Path,

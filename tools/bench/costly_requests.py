@@ -1,9 +1,11 @@
-"""Measure how much costly requests delay others. Three nodes with a million keys get the largest allowed
-request of each kind, while small reads and writes measure the delay.
+"""Benchmark of how much expensive requests delay other requests.
 
-Goal, on a quiet machine: no request delays others by more than 50 ms, or causes an election. The nodes share
-this machine's cores, so a change that all of them apply takes longer than on separate machines. Every one of
-several new clusters counts.
+Three nodes with a million keys get the largest allowed request of each type, while small reads and writes
+measure the delay.
+
+Goal, on an idle machine: no request delays others by more than 50 ms, or causes an election. The nodes share
+this machine's cores, so a change that all of them apply takes longer than on separate machines. Each round
+starts a new cluster, and every round must meet the goal.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ def prepare(nodes: Sequence[Node], sizes: Sizes) -> None:
 
 
 async def probe(cluster: Cluster, node: Node, latencies: Latencies) -> None:
-    """Write and read a small key through ``node`` in turn."""
+    """Alternately write and read a small key through ``node``."""
     url = f"{node.url}/v1/kv/probe/{node.name}"
     while True:
         for method in ("PUT", "GET"):
@@ -65,14 +67,14 @@ async def probe(cluster: Cluster, node: Node, latencies: Latencies) -> None:
 
 
 def over_grpc(request: Costly) -> Costly:
-    """The same call of etcd's API. Its status is 0 if it succeeds."""
-    called = JSON_METHODS[request.path]
-    message = JsonCodec().decode(called.request_type, request.body or b"").SerializeToString()
-    return request._replace(path=called.grpc_path, body=len(message).to_bytes(5) + message, status=0)
+    """Convert a JSON request for etcd's API to the equivalent gRPC call, whose success status is 0."""
+    method = JSON_METHODS[request.path]
+    message = JsonCodec().decode(method.request_type, request.body or b"").SerializeToString()
+    return request._replace(path=method.grpc_path, body=len(message).to_bytes(5) + message, status=0)
 
 
 async def send(node: Node, request: Costly) -> int:
-    """Send a request, and return the status. Uses curl, so that a large response doesn't delay the probes."""
+    """Send a request with curl, so that a large response doesn't delay the probes. Return the status."""
     command = ["curl", "--silent", "--output", os.devnull, "--dump-header", "-", "--globoff"]
     command += ["--max-time", str(REQUEST_TIMEOUT_S), "--request", request.method, node.url + request.path]
     if not request.path.startswith("/v"):
@@ -93,7 +95,7 @@ async def send(node: Node, request: Costly) -> int:
 
 
 async def measure(cluster: Cluster, sizes: Sizes, delays_ms: dict[str, list[float]]) -> list[str]:
-    """Send every kind of request, and add how long others were delayed. Return what else went wrong."""
+    """Send every type of request, and add the probes' delays to ``delays_ms``. Return other violations."""
     leader = await cluster.leader()
     before = await terms(cluster)
     async with cluster.session.put(f"{leader.url}/v1/kv/first") as response:
@@ -104,7 +106,7 @@ async def measure(cluster: Cluster, sizes: Sizes, delays_ms: dict[str, list[floa
         *map(over_grpc, of_etcd(sizes, "grpc")),
         *at_the_end(),
     ]
-    gc.disable()  # NB: pauses of this process would count as delays. Collecting its garbage takes 50 ms.
+    gc.disable()  # A garbage collection in this process takes 50 ms, and would count as a delay.
     latencies = Latencies()
     probes = [asyncio.create_task(probe(cluster, node, latencies)) for node in cluster.nodes]
     missed: list[str] = []
@@ -141,15 +143,15 @@ async def run(options: argparse.Namespace) -> int:
         async with running_cluster(options.directory, prepare=lambda nodes: prepare(nodes, sizes)) as cluster:
             say(f"Load average: {load_average():.1f}. Longest delay of small requests during:")
             missed += await measure(cluster, sizes, delays_ms)
-    for name, each_ms in delays_ms.items():
-        if (longest_ms := max(each_ms)) > GOAL_MS:
+    for name, round_delays_ms in delays_ms.items():
+        if (longest_ms := max(round_delays_ms)) > GOAL_MS:
             missed.append(f"{name} delayed others by {longest_ms:.0f} ms, more than {GOAL_MS:.0f} ms")
     return finish("costly-requests", missed)
 
 
 def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser(
-        "bench costly-requests", "Measure how much costly requests delay others in a large store."
+        "bench costly-requests", "Measure how much expensive requests delay others in a large store."
     )
     parser.add_argument("--keys", type=int, default=1_000_000, help="number of keys")
     parser.add_argument("--large-values", type=int, default=64, help="number of values of 1 MiB, up to 1000")

@@ -1,8 +1,8 @@
-"""Show where the leader's CPU time goes, per request, for PUT, linearizable GET and stale GET (Linux only).
+"""CPU profile of the leader, per request, for PUT, linearizable GET and stale GET (Linux only).
 
-wrk sends requests, and py-spy samples the leader's stack, with native frames. A sample belongs to the
-innermost frame that matches one of ``PARTS``. CPU time per thread comes from /proc, without the load
-generator's.
+wrk sends requests, and py-spy samples the leader's stack, with native frames. A sample is attributed to the
+innermost frame that matches one of ``PARTS``. CPU time per thread comes from /proc, and excludes the load
+generator.
 """
 
 from __future__ import annotations
@@ -51,12 +51,12 @@ PARTS: tuple[tuple[str, re.Pattern[str]], ...] = (
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """CPU time per request, in microseconds. ``parts``: of the leader's event loop thread."""
+    """CPU time per request, in microseconds. ``parts`` breaks down the leader's event loop thread."""
 
     per_second: float
     parts: Mapping[str, float]
     disk_us: float  # the leader's other threads
-    followers_us: float  # all of them together
+    followers_us: float  # total of all followers
 
     @property
     def leader_us(self) -> float:
@@ -64,7 +64,7 @@ class Profile:
 
 
 def part_of(stack: Sequence[str]) -> str:
-    """``stack``: frames, outermost first."""
+    """Return the component that a sample belongs to. ``stack`` has the outermost frame first."""
     for frame in reversed(stack):
         for name, pattern in PARTS:
             if pattern.search(frame):
@@ -73,8 +73,9 @@ def part_of(stack: Sequence[str]) -> str:
 
 
 def shares_of(raw: str) -> dict[str, float]:
-    """Share of each part in the event loop thread's samples. ``raw``: py-spy's output, with a line
-    ``frame;frame;... samples`` for each stack.
+    """Return each component's share of the event loop thread's samples.
+
+    ``raw`` is py-spy's output, with a line ``frame;frame;... samples`` for each stack.
     """
     counts: Counter[str] = Counter()
     for line in raw.splitlines():
@@ -86,7 +87,7 @@ def shares_of(raw: str) -> dict[str, float]:
 
 
 def thread_seconds(pid: int) -> dict[int, float]:
-    """CPU time of each thread so far."""
+    """Return the cumulative CPU time of each thread."""
     return {int(path.name): cpu_seconds(path / "stat") for path in Path(f"/proc/{pid}/task").iterdir()}
 
 
@@ -96,12 +97,12 @@ async def profile(cluster: Cluster, operation: str, seconds: int, directory: Pat
     urls = [leader.url]
     request = ("raftkv", operation, str(KEYS), str(VALUE_BYTES))
     await run_wrk(urls, request, CONNECTIONS, WARM_UP_S)
-    # First without py-spy, which pauses the process for each sample.
-    before = [thread_seconds(each.pid) for each in nodes]
+    # Measure CPU time without py-spy, which pauses the process for each sample.
+    before = [thread_seconds(node.pid) for node in nodes]
     run = await run_wrk(urls, request, CONNECTIONS, seconds)
     used = [
-        {thread: s - earlier.get(thread, 0.0) for thread, s in thread_seconds(each.pid).items()}
-        for each, earlier in zip(nodes, before, strict=True)
+        {thread: cpu_s - earlier.get(thread, 0.0) for thread, cpu_s in thread_seconds(node.pid).items()}
+        for node, earlier in zip(nodes, before, strict=True)
     ]
     if run.failed:
         raise RunError(f"{run.failed} requests failed")
@@ -114,15 +115,15 @@ async def profile(cluster: Cluster, operation: str, seconds: int, directory: Pat
         run.per_second,
         {name: share * loop_us for name, share in shares.items()},
         sum(used[0].values()) * to_us - loop_us,
-        sum(sum(each.values()) for each in used[1:]) * to_us,
+        sum(sum(by_thread.values()) for by_thread in used[1:]) * to_us,
     )
 
 
 def find_py_spy() -> str:
-    found = shutil.which("py-spy", path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
-    if found is None:
+    executable = shutil.which("py-spy", path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
+    if executable is None:
         raise RunError("py-spy is not installed: .venv/bin/pip install py-spy")
-    return found
+    return executable
 
 
 async def sample(node: Node, seconds: int, path: Path) -> str:
@@ -137,12 +138,12 @@ def table(profiles: Mapping[str, Profile]) -> str:
     def row(name: str, values: Sequence[float]) -> str:
         return f"| {name} | {' | '.join(f'{value:.1f}' for value in values)} |"
 
-    each = profiles.values()
-    lines += [row(name, [profile.parts.get(name, 0.0) for profile in each]) for name, _ in PARTS]
-    lines.append(row("disk thread", [profile.disk_us for profile in each]))
-    lines.append(row("**leader**", [profile.leader_us for profile in each]))
-    lines.append(row("**followers, together**", [profile.followers_us for profile in each]))
-    lines.append(row("requests per second", [profile.per_second for profile in each]))
+    columns = profiles.values()
+    lines += [row(name, [profile.parts.get(name, 0.0) for profile in columns]) for name, _ in PARTS]
+    lines.append(row("disk thread", [profile.disk_us for profile in columns]))
+    lines.append(row("**leader**", [profile.leader_us for profile in columns]))
+    lines.append(row("**followers, together**", [profile.followers_us for profile in columns]))
+    lines.append(row("requests per second", [profile.per_second for profile in columns]))
     return "\n".join(lines)
 
 

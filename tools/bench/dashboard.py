@@ -1,7 +1,7 @@
-"""Measure the dashboard in a real browser, or take the screenshots of the documentation.
+"""Benchmark of the dashboard in a real browser. It also takes the documentation's screenshots.
 
-Goals, on a quiet machine: the page shows the leader's death within a second. Ten open pages cost each node
-under 2 % of a core, and closed ones nothing. PUTs are as fast as without them.
+Goals, on an idle machine: the page shows a leader crash within a second. Ten open pages cost each node under
+2 % of a core, and closed pages cost nothing. Open pages don't reduce PUT throughput.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ PAGES = 10
 KILLS = 5
 PAIRS = 15
 POLL_S = 0.5  # as in model.js
-SETTLE_S = 4  # until the page has heard of a fault from all nodes
+SETTLE_S = 4  # time for all nodes to report a fault to the page
 NOISE_PERCENT = 0.5
 NOISE_RATIO = 0.95
 UNTIL_SHOWN = """(name) => new Promise((resolve) => setInterval(
@@ -61,7 +61,10 @@ def cpu_percent(cluster: LocalCluster, seconds: int) -> list[float]:
 
 
 async def put_ratio(cluster: LocalCluster, leader: str) -> float:
-    """With the requests of open pages, but without the browser, which would take the nodes' cores."""
+    """Return the PUT throughput with open pages, relative to the throughput without them.
+
+    The pages' requests are simulated, because a browser would compete with the nodes for CPU.
+    """
 
     async def poll(url: str) -> None:
         while True:
@@ -69,16 +72,16 @@ async def put_ratio(cluster: LocalCluster, leader: str) -> float:
                 await response.read()
             await asyncio.sleep(POLL_S)
 
-    async def speed(pages: int) -> float:
+    async def measure_throughput(pages: int) -> float:
         async with asyncio.TaskGroup() as group:
             polls = [group.create_task(poll(node.url)) for node in cluster.nodes * pages]
             run = await run_wrk([leader], ("raftkv", "put", "10000", "64"), 64, 2)
-            for each in polls:
-                each.cancel()
+            for task in polls:
+                task.cancel()
         return run.per_second
 
     async with aiohttp.ClientSession() as http:
-        return median([await speed(PAGES) / await speed(0) for _ in range(PAIRS)])
+        return median([await measure_throughput(PAGES) / await measure_throughput(0) for _ in range(PAIRS)])
 
 
 def measure(cluster: LocalCluster, seconds: int) -> int:
@@ -102,8 +105,8 @@ def measure(cluster: LocalCluster, seconds: int) -> int:
     return finish("dashboard", [text for text, is_met in results.items() if not is_met])
 
 
-def save_part(part: Locator, name: str) -> None:
-    part.screenshot(path=DOCS / "images" / f"{name}.png")
+def save_part(element: Locator, name: str) -> None:
+    element.screenshot(path=DOCS / "images" / f"{name}.png")
     say(f"Wrote docs/images/{name}.png")
 
 
@@ -115,7 +118,7 @@ def save(page: Page, name: str, after_s: float = 1, *, is_whole: bool = True) ->
 
 
 def photograph_history(browser: Browser, cluster: LocalCluster) -> None:
-    """Takes the picture of the documentation's first page."""
+    """Take the screenshot for the documentation's home page."""
     with cluster.client() as client:
         client.put("shop/currency", "EUR")
         client.put("shop/database", "host=db1.internal pool=20")
@@ -151,7 +154,7 @@ def photograph_playground(browser: Browser, url: str) -> None:
 
 
 def photograph_raft(browser: Browser, url: str) -> None:
-    """Takes the pictures of "Raft in ten minutes". Its text names no node in them, because leaders vary."""
+    """Take the screenshots for "Raft in ten minutes". Leaders vary, so that page doesn't name the nodes."""
     page = browser.new_page(viewport={"width": 1000, "height": 900})
     page.goto(url)
     click(page, "Stories")
@@ -192,8 +195,8 @@ def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser(
         "bench dashboard", "Measure how quickly the dashboard shows a failure, and what it costs."
     )
-    parser.add_argument("--seconds", type=int, default=20, help="of each measurement of CPU time")
-    parser.add_argument("--screenshots", action="store_true", help="update the pictures in docs instead")
+    parser.add_argument("--seconds", type=int, default=20, help="duration of each CPU measurement")
+    parser.add_argument("--screenshots", action="store_true", help="update the screenshots in docs instead")
     options = parser.parse_args(arguments)
     if CHROMIUM is None:
         raise RunError("Chromium is not installed. Debian: apt install chromium")

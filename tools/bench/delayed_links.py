@@ -1,10 +1,10 @@
 """Sites with delayed links between them, for scripts/bench sites (Linux, as root).
 
 Each host is a network namespace, and each site is a bridge. A site's link to the central bridge passes
-through ``wirefilter``, which needs no support from the kernel, unlike netem. A round trip between two sites
-crosses such a link four times.
+through ``wirefilter``, which needs no kernel support, unlike netem. A round trip between two sites crosses
+such a link four times.
 
-This process has a direct link to every host. So it is a client at the site of whichever node it asks.
+This process has a direct link to every host, so it acts as a client at the site of the node that it calls.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class SiteNetwork(NamespaceNetwork):
     """Namespaces whose hosts can be moved to sites."""
 
     def add_site(self, name: str, hosts: Sequence[Host], delay_ms: float, stack: ExitStack) -> None:
-        """Move ``hosts`` behind a link that delays each direction. Closing ``stack`` ends its processes."""
+        """Move ``hosts`` behind a link that delays both directions. Closing ``stack`` stops the link."""
         near = f"{name}near"
         far = f"{name}far"
         self._at_bridge(f"link add {name} up type bridge")
@@ -70,11 +70,11 @@ class SiteNetwork(NamespaceNetwork):
     def _link_directly(self, host: Host) -> None:
         link = self._namespace(host)
         namespace = self._namespace(host)
-        own_ip = f"{self._subnet}.1"
+        local_ip = f"{self._subnet}.1"
         _ip(f"link add {link} up type veth peer name direct netns {namespace}")
         _ip(f"-n {namespace} link set direct up")
-        _ip(f"-n {namespace} route add {own_ip} dev direct src {host.ip}")
-        _ip(f"route replace {host.ip} dev {link} src {own_ip}")
+        _ip(f"-n {namespace} route add {local_ip} dev direct src {host.ip}")
+        _ip(f"route replace {host.ip} dev {link} src {local_ip}")
 
     def _at_bridge(self, arguments: str) -> None:
         _ip(f"-n {self._bridge} {arguments}")
@@ -92,11 +92,12 @@ class SiteNetwork(NamespaceNetwork):
 @contextmanager
 def running_sites(sites: Sequence[Sequence[Host]], round_trip_ms: float) -> Iterator[SiteNetwork]:
     """Create the network, and set the hosts' addresses. Raises RunError if this machine can't do that."""
-    if why := why_no_namespaces():
-        raise RunError(why)
+    if reason := why_no_namespaces():
+        raise RunError(reason)
     if not all(map(shutil.which, ("vde_switch", "wirefilter"))):
         raise RunError("Delayed links need vde_switch and wirefilter (apt install vde-switch vde-wirefilter)")
-    # The name of a link may have 15 characters. Links of an earlier network disappear with a delay.
+    # Link names are limited to 15 characters. The prefix is random because the links of an earlier network
+    # are removed asynchronously.
     prefix = f"si{os.urandom(3).hex()}"
     network = SiteNetwork(prefix, [host for site in sites for host in site])
     with ExitStack() as stack:

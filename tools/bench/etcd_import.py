@@ -1,4 +1,4 @@
-"""Import a large etcd into three nodes, from a file and while it runs, and compare the checksums.
+"""Benchmark that imports a large etcd into three nodes, from a snapshot and live, and compares checksums.
 
 Goal, for a million keys on 2 cores: under 60 s, and under 1.5 GB of memory in each process.
 """
@@ -43,19 +43,19 @@ async def run(options: argparse.Namespace) -> int:
         await output_of(["etcdctl", "--endpoints", url, "snapshot", "save", file])
         for source in (["etcd-snapshot", file], ["etcd", url, "--no-follow"]):
             async with running_cluster(options.directory) as cluster:
-                began_s = time.monotonic()
+                started_s = time.monotonic()
                 endpoints = ",".join(node.url for node in cluster.nodes)
                 process = await asyncio.create_subprocess_exec(
                     *PROGRAM, "import", *source, "--endpoints", endpoints
                 )
-                failed = await process.wait()
-                took_s = time.monotonic() - began_s
+                exit_code = await process.wait()
+                took_s = time.monotonic() - started_s
                 checksums = {await checksum(node.url) for node in (*etcd.nodes, *cluster.nodes)}
-                ended_mb = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss * 1.024e-3
-                most_mb = max(ended_mb, *(peak_mb(node.pid) for node in cluster.nodes))
-            result = f"{source[0]}: {took_s:.1f} s, at most {most_mb:.0f} MB, checksums {sorted(checksums)}"
+                exited_children_mb = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss * 1.024e-3
+                max_mb = max(exited_children_mb, *(peak_mb(node.pid) for node in cluster.nodes))
+            result = f"{source[0]}: {took_s:.1f} s, at most {max_mb:.0f} MB, checksums {sorted(checksums)}"
             say(result)
-            if failed or took_s >= GOAL_S or most_mb >= GOAL_MB or len(checksums) > 1:
+            if exit_code or took_s >= GOAL_S or max_mb >= GOAL_MB or len(checksums) > 1:
                 missed.append(result)
     return finish("etcd-import", missed)
 

@@ -1,10 +1,10 @@
-"""Measure how long writes fail or wait when the leader is killed, stopped, paused or partitioned.
+"""Benchmark of how long writes fail or wait when the leader is killed, stopped, paused or partitioned.
 
-Clients write through the two other nodes, at a fixed rate, and never retry. No request of raftkv may fail,
+Clients write through the two other nodes, at a fixed rate, and never retry. No request to raftkv may fail,
 and every acknowledged write must exist exactly once on every surviving node.
 
-With ``--against``, the stores take turns: only one of them is under load at a time. Clients that still wait
-for a response (etcd's do, for up to 7 s) don't delay the other store's turn.
+With ``--against``, the stores alternate, so only one is under load at a time. Clients that are still waiting
+for a response (up to 7 s with etcd) don't delay the other store's round.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from tools.bench.faults import FAULTS, Network, inject, repair, running_network
 from tools.nemesis.network import why_no_namespaces
 
 RECOVERY_DEADLINE_S = 20.0
-SETTLE_S = 0.5  # of writing after the recovery
+SETTLE_S = 0.5  # how long writes continue after recovery
 CLIENT_TIMEOUT_S = 10.0
 NODES = 3
 
@@ -53,7 +53,7 @@ class Store:
 
 @dataclass(slots=True)
 class Trial:
-    """Running stores. ``turn``: held by the store that is under load."""
+    """The running stores for one type of fault. The store under load holds ``turn``."""
 
     stores: Sequence[Store]
     network: Network | None
@@ -104,7 +104,7 @@ class Trial:
 
 
 async def check_survivors(store: Store, survivors: Sequence[Node], writes: Writes, prefix: str) -> list[str]:
-    """Lost and duplicated writes of raftkv, by node. etcd's data isn't checked."""
+    """Return raftkv's lost and duplicated writes, by node. etcd's data isn't checked."""
     if store.name != "raftkv":
         return []
     return [
@@ -142,12 +142,12 @@ async def start_store(
     return Store(name, status["version"] if status else "unknown", cluster, put)
 
 
-def possible_faults(wanted: Sequence[str]) -> list[str]:
-    """Without partitions if this machine can't make them. Raises RunError if nothing is left."""
-    why = why_no_namespaces() if "partition" in wanted else None
-    if why:
-        say(f"WARNING: Skipping partitions: {why}")
-    faults = [fault for fault in wanted if fault != "partition" or not why]
+def possible_faults(requested: Sequence[str]) -> list[str]:
+    """Return the requested faults that this machine supports. Raises RunError if there are none."""
+    skip_reason = why_no_namespaces() if "partition" in requested else None
+    if skip_reason:
+        say(f"WARNING: Skipping partitions: {skip_reason}")
+    faults = [fault for fault in requested if fault != "partition" or not skip_reason]
     if not faults:
         raise RunError("No event is left")
     return faults
@@ -165,8 +165,8 @@ async def run(options: argparse.Namespace) -> int:
         async with running_trial(options, fault) as trial:
             versions.update((store.name, store.version) for store in reversed(trial.stores))
             for number in range(1, options.rounds + 1):
-                turns = [trial.run_round(store, fault, number) for store in trial.stores]
-                rounds = await asyncio.gather(*turns)
+                pending_rounds = [trial.run_round(store, fault, number) for store in trial.stores]
+                rounds = await asyncio.gather(*pending_rounds)
                 for store, result in reversed([*zip(trial.stores, rounds, strict=True)]):
                     results.setdefault((fault, store.name), []).append(result)
                     if store.name == "raftkv" and (result.failures or result.violations):
@@ -183,16 +183,16 @@ async def run(options: argparse.Namespace) -> int:
 
 def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser(
-        "bench failover", "Measure failover when the leader is killed, stopped, paused or cut off."
+        "bench failover", "Measure failover when the leader is killed, stopped, paused or partitioned."
     )
     parser.add_argument("--rounds", type=int, default=30, help="rounds of each event")
     parser.add_argument(
-        "--events", nargs="+", choices=FAULTS, default=list(FAULTS), metavar="EVENT", help="what happens"
+        "--events", nargs="+", choices=FAULTS, default=list(FAULTS), metavar="EVENT", help="faults to inject"
     )
     parser.add_argument("--against", choices=["etcd"], help="compare raftkv with this store")
     parser.add_argument("--rate", type=float, default=400.0, help="writes per second")
     parser.add_argument("--write", action="store_true", help="update docs/reference/benchmarks.md")
-    parser.add_argument("--seed", type=int, help="of the random times between events")
+    parser.add_argument("--seed", type=int, help="seed for the random delays between events")
     return asyncio.run(run(parser.parse_args(arguments)))
 
 

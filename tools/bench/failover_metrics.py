@@ -1,8 +1,10 @@
-"""Metrics of scripts/bench failover. Pure functions.
+"""Pure functions that compute the metrics of scripts/bench failover.
 
-*Recovery*: the time from the fault to the first acknowledgement of a write that was *sent after* it.
-Responses that were already on their way don't count. *Gap*: the longest time between two acknowledgements, of
-which the second came after the fault. The same metrics before the fault show what is due to the machine.
+- Recovery: the time from the fault to the first acknowledgement of a write that was *sent after* it.
+  Responses that were already in flight don't count.
+- Gap: the longest time between two acknowledgements, of which the second came after the fault.
+
+The same metrics before the fault give the machine's baseline.
 """
 
 from __future__ import annotations
@@ -15,14 +17,20 @@ from statistics import median
 from tests.support.cluster.load import Ack
 
 BIN_S = 0.01
-BEFORE_S, AFTER_S = 0.5, 2.0  # the plotted time around the fault
+# The plotted time window around the fault.
+BEFORE_S = 0.5
+AFTER_S = 2.0
 BINS = round((BEFORE_S + AFTER_S) / BIN_S)
 
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """Metrics of one fault. ``before_ms`` and ``before_gap_ms``: median latency and longest gap in the
-    ``BEFORE_S`` before it. ``per_bin``: acknowledgements per ``BIN_S``.
+    """Metrics of one injected fault.
+
+    Attributes:
+        before_ms: Median latency during the ``BEFORE_S`` before the fault.
+        before_gap_ms: Longest gap during the same period.
+        per_bin: Acknowledgements per ``BIN_S``.
     """
 
     recovery_ms: float
@@ -44,8 +52,9 @@ def make_round(
     started_at: float,
     injected_at: float,
 ) -> Round:
-    """Injecting the fault took from ``started_at`` to ``injected_at``. ``acks`` must include writes sent
-    before and after it.
+    """Compute the metrics of a fault whose injection lasted from ``started_at`` to ``injected_at``.
+
+    ``acks`` must include writes sent before and after the fault.
     """
     times = [ack.acked_at for ack in acks]
     before_at = started_at - BEFORE_S
@@ -63,7 +72,7 @@ def make_round(
 
 
 def longest_gap_s(times: Sequence[float], since: float) -> float:
-    """The longest gap between neighbouring ``times`` that ends after ``since``, or 0."""
+    """Return the longest gap between consecutive ``times`` that ends after ``since``, or 0."""
     return max((later - earlier for earlier, later in pairwise(sorted(times)) if later > since), default=0.0)
 
 
@@ -71,9 +80,9 @@ def bins(times_s: Sequence[float]) -> tuple[int, ...]:
     """Count times, in seconds from the fault, by bin. Times outside the bins are ignored."""
     counts = [0] * BINS
     for time_s in times_s:
-        number = int((time_s + BEFORE_S) // BIN_S)
-        if 0 <= number < BINS:
-            counts[number] += 1
+        index = int((time_s + BEFORE_S) // BIN_S)
+        if 0 <= index < BINS:
+            counts[index] += 1
     return tuple(counts)
 
 

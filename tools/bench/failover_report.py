@@ -29,12 +29,12 @@ def table(results: Rounds) -> str:
         cells = [
             FAULTS[fault],
             store,
-            f"**{median(each.recovery_ms for each in rounds):,.0f}**",
-            f"{max(each.recovery_ms for each in rounds):,.0f}",
-            f"{median(each.gap_ms for each in rounds):,.0f}",
-            f"{max(each.gap_ms for each in rounds):,.0f}",
-            f"{sum(each.acked for each in rounds):,}",
-            f"{sum(len(each.failures) for each in rounds):,}",
+            f"**{median(metrics.recovery_ms for metrics in rounds):,.0f}**",
+            f"{max(metrics.recovery_ms for metrics in rounds):,.0f}",
+            f"{median(metrics.gap_ms for metrics in rounds):,.0f}",
+            f"{max(metrics.gap_ms for metrics in rounds):,.0f}",
+            f"{sum(metrics.acked for metrics in rounds):,}",
+            f"{sum(len(metrics.failures) for metrics in rounds):,}",
         ]
         rows.append(f"| {' | '.join(cells)} |")
     return "\n".join(rows) + "\n"
@@ -50,7 +50,7 @@ def write_document(results: Rounds, versions: Mapping[str, str], options: argpar
 
 
 def plot(results: Rounds) -> None:
-    """Acknowledged writes over time, averaged over the rounds, with a diagram for each fault."""
+    """Plot acknowledged writes over time, averaged over the rounds, with a subplot for each fault."""
     faults = list(dict.fromkeys(fault for fault, _ in results))
     figure, axes = pyplot().subplots(
         len(faults), 1, figsize=(10, 2.4 * len(faults)), sharex=True, squeeze=False
@@ -59,7 +59,9 @@ def plot(results: Rounds) -> None:
     for axis, fault in zip(axes[:, 0], faults, strict=True):
         for (injected, store), rounds in results.items():
             if injected == fault:
-                heights = [mean(counts) for counts in zip(*(each.per_bin for each in rounds), strict=True)]
+                heights = [
+                    mean(counts) for counts in zip(*(metrics.per_bin for metrics in rounds), strict=True)
+                ]
                 axis.step(times_s, heights, where="post", label=store, linewidth=1)
         axis.set_title(FAULTS[fault], loc="left")
         axis.set_ylabel("per 10 ms")

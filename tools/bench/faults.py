@@ -37,8 +37,8 @@ class Network:
     def partition(self, node: Node, others: Sequence[Node]) -> None:
         """Drop all packets between ``node`` and ``others``.
 
-        All rules take effect at once. Otherwise, the node that is cut off first would have a shorter log, and
-        its first election would fail.
+        The rules are applied atomically. Otherwise, the node that is partitioned first would have a shorter
+        log, and its first election would fail.
         """
         rules = "".join(f"-A INPUT -s {n.host} -j DROP\n-A OUTPUT -d {n.host} -j DROP\n" for n in others)
         self._run(node, "iptables-restore --noflush", f"*filter\n{rules}COMMIT\n")
@@ -54,12 +54,12 @@ class Network:
 
 @contextmanager
 def running_network(hosts: int) -> Iterator[Network]:
-    """Make the namespaces. Call ``why_no_namespaces`` first."""
+    """Create the namespaces, and remove them on exit. Check ``why_no_namespaces`` first."""
     namespace_hosts = make_hosts(Path(), hosts)
     namespaces = NamespaceNetwork(f"fo{os.getpid()}", namespace_hosts)
     try:
         namespaces.create()
-        yield Network([Host(each.ip, each.command_prefix) for each in namespace_hosts])
+        yield Network([Host(host.ip, host.command_prefix) for host in namespace_hosts])
     finally:
         namespaces.remove()
 

@@ -1,7 +1,8 @@
-"""Measure how moves of shards delay requests: reads and writes through nodes of two groups.
+"""Benchmark of how shard moves delay reads and writes through nodes of two groups.
 
-Goals: no request fails, and none takes more than 500 ms longer than without moves. All keys move to the other
-group and back. Requests are sent at a fixed rate (``open_loop``). Nodes and clients share this machine.
+Goals: no request fails, and none takes more than 500 ms longer than without moves. Half of the shards move to
+the other group and back. Requests are sent at a fixed rate (``open_loop``). Nodes and clients share this
+machine.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ from tools.bench.common.wrk import Run
 
 GOAL_MS = 500.0
 JOINED = "g2"
-KEYS = 32  # that requests read and write
+KEYS = 32  # number of keys that the load reads and writes
 
 
 def make_requests(address: str) -> Callable[[], bytes]:
-    """Complete HTTP/1.1 requests: a PUT and a GET of each key in turn."""
+    """Return a factory of raw HTTP/1.1 requests, which cycles through a PUT and a GET of each key."""
     bodies = itertools.count(1)
     requests = itertools.cycle([(method, number) for number in range(KEYS) for method in ("PUT", "GET")])
 
@@ -39,15 +40,15 @@ def make_requests(address: str) -> Callable[[], bytes]:
 
 
 async def move_all(home: Cluster) -> None:
-    """Give the second group half of the shards, and take them back."""
-    for what, method, path in (
+    """Move half of the shards to the second group, and then back."""
+    for label, method, path in (
         ("half of the shards moved", "POST", "/v1/moves"),
         ("and back", "DELETE", f"/v1/groups/{JOINED}"),
     ):
         started = time.perf_counter()
         await change(home, method, path)
         await until_settled(home)
-        say(f"  {what} after {time.perf_counter() - started:.1f} s")
+        say(f"  {label} after {time.perf_counter() - started:.1f} s")
 
 
 async def load(
@@ -61,14 +62,15 @@ async def load(
 
     addresses = [(await cluster.leader()).url.removeprefix("http://") for cluster in clusters]
     return await asyncio.gather(
-        *(run_open_loop(each, make_requests(each), per_second, until_done()) for each in addresses)
+        *(run_open_loop(address, make_requests(address), per_second, until_done()) for address in addresses)
     )
 
 
-def show(what: str, runs: Sequence[Run]) -> float:
+def show(label: str, runs: Sequence[Run]) -> float:
+    """Print the results of each group, and return the maximum latency in milliseconds."""
     for name, run in zip(("g1", JOINED), runs, strict=True):
         say(
-            f"{what} through {name}: {run.per_second:,.0f}/s  p50 {run.p50_ms:.1f}  p99 {run.p99_ms:.1f}"
+            f"{label} through {name}: {run.per_second:,.0f}/s  p50 {run.p50_ms:.1f}  p99 {run.p99_ms:.1f}"
             f"  max {run.max_ms:.1f} ms  failed: {run.failed} {run.errors}"
         )
     return max(run.max_ms for run in runs)
@@ -80,24 +82,24 @@ async def run(options: argparse.Namespace) -> int:
         rate = options.rate / 2
         say(f"Load average: {load_average():.1f}")
         await write_keys("raftkv", home.nodes[0].url, options.keys, options.value_bytes)
-        quiet_ms = show("without moves", await load(clusters, rate, asyncio.sleep(options.quiet)))
+        baseline_ms = show("without moves", await load(clusters, rate, asyncio.sleep(options.quiet)))
         runs = await load(clusters, rate, move_all(home))
         moving_ms = show("with moves", runs)
         moves = [event for node in home.nodes for event in node.events() if event["event"] == "Shards moved"]
         stopped_ms = [event["stopped_ms"] for event in moves]
         say(f"{len(moves)} lots of shards moved. No group served them for {stopped_ms} ms")
     missed = [f"{failed} requests failed"] if (failed := sum(run.failed for run in runs)) else []
-    if moving_ms - quiet_ms > GOAL_MS:
-        missed.append(f"the longest request took {moving_ms - quiet_ms:.0f} ms longer than without moves")
+    if moving_ms - baseline_ms > GOAL_MS:
+        missed.append(f"the longest request took {moving_ms - baseline_ms:.0f} ms longer than without moves")
     return finish("move-shards", missed)
 
 
 def main(arguments: Sequence[str] | None) -> int:
-    parser = make_parser("bench move-shards", "Measure how moves of shards delay requests.")
+    parser = make_parser("bench move-shards", "Measure how shard moves delay requests.")
     parser.add_argument("--keys", type=int, default=10_000, help="number of keys in the store")
     parser.add_argument("--value-bytes", type=int, default=64, help="size of a value")
     parser.add_argument("--rate", type=float, default=400.0, help="requests per second")
-    parser.add_argument("--quiet", type=float, default=10.0, help="first measure without moves, in seconds")
+    parser.add_argument("--quiet", type=float, default=10.0, help="seconds of baseline without moves")
     return asyncio.run(run(parser.parse_args(arguments)))
 
 

@@ -1,8 +1,8 @@
-"""Measure whether clients recover from the backlog that a short outage leaves.
+"""Benchmark of whether clients recover from the backlog after a short outage.
 
-Calls arrive at half of the measured capacity, whether or not earlier ones have ended, and all nodes pause.
-From 20 s after the pause, no new call may fail, and latency must be normal. Each client must keep its lock.
-A call's latency counts from the time at which it was due.
+Calls arrive in an open loop at half of the measured capacity, and then all nodes are paused. From 20 s after
+the pause, no new call may fail, and latency must be normal. Each client must keep its lock. A call's latency
+is measured from its scheduled time.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ AFTER_S = 4
 RUN_S = BEFORE_S + PAUSE_S + RECOVERY_S + AFTER_S
 LOCK_TTL_S = 30
 
-# All processes together measure the capacity with this many tasks.
+# Number of tasks that measure the capacity, across all processes.
 CAPACITY_TASKS = 256
 
 # Further calls wait for a thread, as in a web server.
 MAX_THREADS = 2000
 
-# The median latency of a second is normal up to this multiple of that before the pause, or up to this time.
+# A second's median latency is normal up to this multiple of the baseline, or up to this absolute limit.
 NORMAL_FACTOR = 3
 NORMAL_S = 0.05
 
@@ -57,14 +57,14 @@ class Call(NamedTuple):
 
 
 class Load:
-    """The calls of one client, and their results. ``begins_at`` is a time of the monotonic clock."""
+    """The calls of one client, and their results. ``starts_at`` is a monotonic timestamp."""
 
-    def __init__(self, urls: list[str], per_second: float, begins_at: float) -> None:
+    def __init__(self, urls: list[str], per_second: float, starts_at: float) -> None:
         self.calls: list[Call] = []
         self.has_kept_lock = False
         self._urls = urls
-        self._begins_at = begins_at
-        self._due = [begins_at + number / per_second for number in range(int(per_second * RUN_S))]
+        self._begins_at = starts_at
+        self._due = [starts_at + number / per_second for number in range(int(per_second * RUN_S))]
 
     def run(self, mode: str) -> Load:
         with suppress(LeaseLost):
@@ -109,7 +109,7 @@ class Load:
 
 
 def capacity(urls: list[str], mode: str) -> float:
-    """Returns the calls per second of one client whose callers wait for their results."""
+    """Measure the calls per second of one client under closed-loop load."""
 
     async def with_tasks() -> float:
         async with AsyncClient(urls) as client:
@@ -139,10 +139,10 @@ async def measure(mode: str, options: argparse.Namespace) -> list[Load]:
             # In the first round, the processes start at different times.
             per_second = max(rounds[1:])
             say(f"{mode}: the capacity is {per_second:,.0f} calls/s")
-            begins_at = time.monotonic() + 1
-            load = Load(urls, per_second / count / 2, begins_at)
+            starts_at = time.monotonic() + 1
+            load = Load(urls, per_second / count / 2, starts_at)
             loads = [loop.run_in_executor(pool, load.run, mode) for _ in range(count)]
-            await asyncio.sleep(begins_at + BEFORE_S - time.monotonic())
+            await asyncio.sleep(starts_at + BEFORE_S - time.monotonic())
             try:
                 for node in cluster.nodes:
                     os.kill(node.pid, signal.SIGSTOP)
@@ -154,7 +154,7 @@ async def measure(mode: str, options: argparse.Namespace) -> list[Load]:
 
 
 def judge(mode: str, loads: Sequence[Load]) -> tuple[str, list[str]]:
-    """Returns a row of the table, and the violations."""
+    """Return a table row and the violations."""
     calls = [call for load in loads for call in load.calls]
     latencies_s = defaultdict(list)
     for call in calls:
@@ -162,7 +162,11 @@ def judge(mode: str, loads: Sequence[Load]) -> tuple[str, list[str]]:
     medians_s = [statistics.median(latencies_s[second]) for second in sorted(latencies_s)]
     before_s = statistics.median(medians_s[:BEFORE_S])
     after_s = statistics.median(medians_s[-AFTER_S:])
-    slow = [second for second, each in enumerate(medians_s) if each > max(NORMAL_S, NORMAL_FACTOR * before_s)]
+    slow = [
+        second
+        for second, median_s in enumerate(medians_s)
+        if median_s > max(NORMAL_S, NORMAL_FACTOR * before_s)
+    ]
     failed = [int(call.due_s) for call in calls if call.has_failed]
     recovery_s = max(0, max(slow + failed, default=0) + 1 - BEFORE_S - PAUSE_S)
     lost = sum(not load.has_kept_lock for load in loads)

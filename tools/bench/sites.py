@@ -1,6 +1,6 @@
-"""Measure latencies and failover of three nodes at two or three sites, for docs/operations/sites.md.
+"""Benchmark of latency and failover with three nodes at two or three sites, for docs/operations/sites.md.
 
-The nodes get few requests, so the figures show round trips, and hardly depend on the processor.
+The load is light, so the results reflect round trips and hardly depend on the CPU.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tools.nemesis.network import both_ways
 PAGE = BENCHMARKS.parents[1] / "operations" / "sites.md"
 # The site of each node. The first node leads, and the last one is at another site.
 LAYOUTS = {"three": (0, 1, 2), "two": (0, 0, 1)}
-# The options that the page recommends, by the round trip in milliseconds.
+# The options that the page recommends, keyed by round-trip time in milliseconds.
 SETTINGS = {
     30: "--leader-lease 250ms",
     150: "--election-timeout-min 500ms --election-timeout-max 1500ms --leader-lease 500ms",
@@ -56,7 +56,7 @@ PROBES = (
 )
 
 Column = dict[tuple[str, str], float]
-"""The figures of one layout and round trip, by the first two cells of their rows."""
+"""The results for one layout and round-trip time, keyed by the first two cells of their rows."""
 
 
 async def send(cluster: Cluster, node: Node, probe: Probe) -> float:
@@ -73,14 +73,14 @@ async def send(cluster: Cluster, node: Node, probe: Probe) -> float:
 async def sample(cluster: Cluster, node: Node, probe: Probe, requests: int) -> list[float]:
     """Send requests of one kind, and return their latencies. A busy probe sends for one second."""
 
-    async def send_after(pause_s: float) -> float:
-        await asyncio.sleep(pause_s)
+    async def send_after(delay_s: float) -> float:
+        await asyncio.sleep(delay_s)
         return await send(cluster, node, probe)
 
     if probe.is_busy:
         return await asyncio.gather(*(send_after(number / BUSY_PER_S) for number in range(BUSY_PER_S)))
     count = LARGE_REQUESTS if probe.is_large else requests
-    # The pause varies the time since the last heartbeat.
+    # The random delay varies the time since the last heartbeat.
     return [await send_after(random.uniform(0, 0.05)) for _ in range(count)]
 
 
@@ -93,44 +93,44 @@ async def lead(cluster: Cluster, node: Node) -> None:
 
     await cluster.until(leads, f"{node.name} leads")
     await send(cluster, node, PROBES[0])
-    for each in cluster.nodes:
-        await cluster.caught_up(each)
+    for member in cluster.nodes:
+        await cluster.caught_up(member)
 
 
 async def measure_latencies(cluster: Cluster, requests: int) -> Column:
     leader = cluster.nodes[0]
-    far = cluster.nodes[-1]
+    remote = cluster.nodes[-1]
     await lead(cluster, leader)
     term = (await cluster.running_status(leader))["term"]
     column: Column = {}
     for probe in PROBES:
-        for place, node in (("the leader's site", leader), ("another site", far)):
-            column[probe.title, place] = median(await sample(cluster, node, probe, requests))
-            await cluster.caught_up(far)
+        for client_site, node in (("the leader's site", leader), ("another site", remote)):
+            column[probe.title, client_site] = median(await sample(cluster, node, probe, requests))
+            await cluster.caught_up(remote)
     if (await cluster.running_status(leader))["term"] != term:
         raise RunError("There was an election although no node had failed")
     return column
 
 
 async def measure(layout: str, round_trip_ms: int, options: argparse.Namespace) -> Column:
-    """Start a cluster, and take all figures of one column."""
+    """Start a cluster, and measure all results of one column."""
     site_of = dict(zip(make_hosts(Path(), 3), LAYOUTS[layout], strict=True))
     hosts = list(site_of)
     sites = [[host for host in hosts if site_of[host] == site] for site in sorted(set(site_of.values()))]
     settings = SETTINGS[round_trip_ms] if options.settings is None else options.settings
     with running_sites(sites, round_trip_ms) as network:
         column = {("round trip between sites", ""): network.round_trip_ms(hosts[0], hosts[-1])}
-        places = [Host(host.ip, host.command_prefix) for host in hosts]
-        async with running_cluster(options.directory, options=settings.split(), hosts=places) as cluster:
+        node_hosts = [Host(host.ip, host.command_prefix) for host in hosts]
+        async with running_cluster(options.directory, options=settings.split(), hosts=node_hosts) as cluster:
             column |= await measure_latencies(cluster, options.requests)
-            cut = both_ways(hosts[:1], hosts)
+            leader_links = both_ways(hosts[:1], hosts)
             failovers_ms = []
             for _ in range(options.failovers):
                 await lead(cluster, cluster.nodes[0])
                 await asyncio.sleep(random.uniform(0.5, 0.6))
-                network.block(cut, reset=False)
+                network.block(leader_links, reset=False)
                 failovers_ms.append(await send(cluster, cluster.nodes[1], PROBES[0]))
-                network.unblock(cut)
+                network.unblock(leader_links)
     say(f"{layout} sites, {round_trip_ms} ms: failovers took {[round(ms) for ms in failovers_ms]} ms")
     return column | {
         ("failover, median", ""): median(failovers_ms),
@@ -139,7 +139,7 @@ async def measure(layout: str, round_trip_ms: int, options: argparse.Namespace) 
 
 
 def table(columns: Mapping[str, Column]) -> str:
-    """Format the columns, which are given by their titles, as Markdown."""
+    """Format the columns, keyed by title, as a Markdown table."""
     lines = [f"| milliseconds | client at | {' | '.join(columns)} |", "|---|---|" + "--:|" * len(columns)]
     for row in next(iter(columns.values())):
         cells = [*row, *(f"{column[row]:,.0f}" for column in columns.values())]
@@ -167,9 +167,9 @@ def main(arguments: Sequence[str] | None) -> int:
     parser.add_argument(
         "--round-trips", nargs="+", type=int, choices=SETTINGS, default=list(SETTINGS), help="in milliseconds"
     )
-    parser.add_argument("--settings", metavar="OPTIONS", help="options of the nodes, instead of the page's")
+    parser.add_argument("--settings", metavar="OPTIONS", help="node options, instead of the recommended ones")
     parser.add_argument("--requests", type=int, default=9, help="requests of each kind")
-    parser.add_argument("--failovers", type=int, default=11, help="how often the leader is cut off")
+    parser.add_argument("--failovers", type=int, default=11, help="number of times to partition the leader")
     parser.add_argument("--write", action="store_true", help="update docs/operations/sites.md")
     return asyncio.run(run(parser.parse_args(arguments)))
 

@@ -1,4 +1,4 @@
-"""Measure how snapshots affect writes, on three nodes with a million keys each; also restart time and memory.
+"""Benchmark of write latency during snapshots, restart time and memory: three nodes with a million keys.
 
 Goals: during snapshots, the p99 of PUT is below 50 ms and there is no election; a killed node serves again
 within 15 s; a node uses less than 700 MB. Requests to ``/livez`` show how long the event loops are blocked.
@@ -90,13 +90,13 @@ def write_data(nodes: Sequence[Node], machine: KvMachine, last: SnapshotMeta) ->
 
 @dataclass(slots=True)
 class Latencies:
-    """Of requests, with the time when each was sent (``perf_counter``), in seconds."""
+    """Request latencies. ``sent`` has pairs of send time (``perf_counter``) and latency, in seconds."""
 
     sent: list[tuple[float, float]] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
 
     def between(self, from_s: float, until_s: float) -> list[float]:
-        """Latencies of all requests that overlap the span, in ms."""
+        """Return the latencies of all requests that overlap the interval, in milliseconds."""
         return [latency * 1e3 for at, latency in self.sent if at <= until_s and at + latency >= from_s]
 
 
@@ -131,7 +131,7 @@ async def probe(session: aiohttp.ClientSession, node: Node, latencies: Latencies
 
 
 async def cancel_all(tasks: Sequence[asyncio.Task[None]]) -> list[str]:
-    """Return the errors of tasks that had failed."""
+    """Cancel the tasks, and return the errors of those that had already failed."""
     for task in tasks:
         task.cancel()
     results = await asyncio.gather(*tasks, return_exceptions=True)
@@ -147,13 +147,13 @@ def percentiles(latencies_ms: Sequence[float]) -> str:
 
 
 async def terms(cluster: Cluster) -> set[int]:
-    """Of all nodes. More than one, or a change, means that there was an election."""
+    """Return the terms of all nodes. More than one term, or a change, means that there was an election."""
     statuses = [await cluster.status(node) for node in cluster.nodes]
     return {status["term"] if status else -1 for status in statuses}
 
 
 async def take_snapshots(cluster: Cluster, nodes: Sequence[Node]) -> tuple[float, float]:
-    """Take snapshots on ``nodes`` at the same time. Return start and end."""
+    """Take snapshots on ``nodes`` concurrently. Return the start and end times."""
     started_s = time.perf_counter()
 
     async def take(node: Node) -> None:
@@ -168,7 +168,7 @@ async def take_snapshots(cluster: Cluster, nodes: Sequence[Node]) -> tuple[float
 
 
 def steps(cluster: Cluster, rounds: int) -> Iterator[tuple[str, list[Node]]]:
-    """Which nodes take snapshots: in each round one after the other, then all at once."""
+    """Yield a label and the nodes to snapshot: in each round, every node alone and then all together."""
     for number in range(1, rounds + 1):
         for node in cluster.nodes:
             yield f"round {number}, {node.name}", [node]
@@ -192,12 +192,12 @@ async def measure(cluster: Cluster, options: argparse.Namespace) -> list[str]:
         before = await terms(cluster)
         put_ms: list[float] = []
         probe_ms: list[float] = []
-        for what, nodes in steps(cluster, options.rounds):
+        for label, nodes in steps(cluster, options.rounds):
             started_s, ended_s = await take_snapshots(cluster, nodes)
             step_ms = puts.between(started_s, ended_s)
             probe_ms += probes.between(started_s, ended_s)
             put_ms += step_ms
-            say(f"{what:18} PUT    {percentiles(step_ms)}  snapshot took {ended_s - started_s:5.1f} s")
+            say(f"{label:18} PUT    {percentiles(step_ms)}  snapshot took {ended_s - started_s:5.1f} s")
         after = await terms(cluster)
     finally:
         errors = await cancel_all(tasks)
@@ -233,8 +233,8 @@ async def run(options: argparse.Namespace) -> int:
         missed = await measure(cluster, options)
         restarts_s = [await restart(cluster, node) for node in cluster.nodes]
         sizes_mb = [resident_bytes(node.pid) / 1e6 for node in cluster.nodes]
-    say(f"Restarts: {'  '.join(f'{each:.1f} s' for each in restarts_s)}")
-    say(f"Memory after restarts: {'  '.join(f'{each:.0f} MB' for each in sizes_mb)}")
+    say(f"Restarts: {'  '.join(f'{restart_s:.1f} s' for restart_s in restarts_s)}")
+    say(f"Memory after restarts: {'  '.join(f'{size_mb:.0f} MB' for size_mb in sizes_mb)}")
     if max(restarts_s) >= GOAL_RESTART_S:
         missed.append(f"restart: {max(restarts_s):.1f} s, not under {GOAL_RESTART_S:.0f} s")
     if max(sizes_mb) >= GOAL_MEMORY_MB:
@@ -247,10 +247,8 @@ def main(arguments: Sequence[str] | None) -> int:
     parser.add_argument("--keys", type=int, default=1_000_000, help="number of keys")
     parser.add_argument("--writers", type=int, default=12, help="connections that write")
     parser.add_argument("--rate", type=float, default=300.0, help="writes per second")
-    parser.add_argument("--rounds", type=int, default=2, help="snapshots of each node, and of all at once")
-    parser.add_argument(
-        "--quiet", type=float, default=10.0, help="first measure without snapshots, in seconds"
-    )
+    parser.add_argument("--rounds", type=int, default=2, help="snapshots of each node, and of all together")
+    parser.add_argument("--quiet", type=float, default=10.0, help="seconds of baseline without snapshots")
     return asyncio.run(run(parser.parse_args(arguments)))
 
 

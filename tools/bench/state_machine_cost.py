@@ -1,7 +1,7 @@
-"""Measure the state machine with many keys: memory, writes, garbage collection, snapshot export and restore.
+"""Benchmark of a large state machine: memory, writes, garbage collection, snapshot export and restore.
 
-Keys have 16 bytes and are in random order, values have 64 bytes, and a batch has 50 commands. Times are CPU
-time of this thread. "Longest" is that of a single batch, chunk or collection.
+Keys have 16 bytes and are in random order, values have 64 bytes, and a batch has 50 commands. Times are this
+thread's CPU time. "Longest" refers to a single batch, chunk or collection.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ BATCH_COMMANDS = 50
 
 
 class Timer:
-    """Times calls of one kind."""
+    """Records the CPU time of each call to one operation."""
 
     def __init__(self) -> None:
         self.calls_s: list[float] = []
@@ -34,11 +34,11 @@ class Timer:
         self.calls_s.append(time.thread_time() - started_s)
         return result
 
-    def print(self, what: str, commands: int = 0) -> None:
-        each = f"{1e6 * sum(self.calls_s) / commands:7.2f} us per key, " if commands else ""
+    def print(self, label: str, commands: int = 0) -> None:
+        per_key = f"{1e6 * sum(self.calls_s) / commands:7.2f} us per key, " if commands else ""
         total = sum(self.calls_s)
         longest = 1e3 * max(self.calls_s)
-        print(f"{what:<44} {each}{total:6.2f} s in total, longest {longest:7.2f} ms", flush=True)
+        print(f"{label:<44} {per_key}{total:6.2f} s in total, longest {longest:7.2f} ms", flush=True)
 
 
 class Bench:
@@ -53,11 +53,11 @@ class Bench:
         commands = [encode(Put(key, self.random.randbytes(64))) for key in keys]
         return self.machine.encode_batch(BatchId("n1", 1, self.seq, self.seq), commands)
 
-    def put(self, what: str, keys: list[bytes]) -> None:
+    def put(self, label: str, keys: list[bytes]) -> None:
         timer = Timer()
         for start in range(0, len(keys), BATCH_COMMANDS):
             timer.call(self.machine.apply, 0, self.batch(keys[start : start + BATCH_COMMANDS]))
-        timer.print(what, len(keys))
+        timer.print(label, len(keys))
 
     def collect_garbage(self) -> None:
         timer = Timer()
@@ -65,8 +65,8 @@ class Bench:
             timer.call(gc.collect)
         timer.print("full garbage collection")
 
-    def export(self, what: str, writes: int) -> list[bytes]:
-        """Export all chunks, with so many writes after each."""
+    def export(self, label: str, writes: int) -> list[bytes]:
+        """Export all chunks, and apply ``writes`` puts after each chunk."""
         timer = Timer()
         chunks = []
         export = self.machine.export()
@@ -74,11 +74,11 @@ class Bench:
             chunks.append(chunk)
             if writes:
                 self.machine.apply(0, self.batch(self.random.choices(self.keys, k=writes)))
-        timer.print(what)
+        timer.print(label)
         return chunks
 
     def restore(self, chunks: list[bytes]) -> None:
-        """Restore into the same machine, which also frees its previous state, in steps."""
+        """Restore into the same machine, which then frees its previous state incrementally."""
         restorer = self.machine.create_restorer()
         feed = Timer()
         finish = Timer()

@@ -1,8 +1,7 @@
-"""Measure what idle watchers cost the leader of three nodes: memory, CPU time, and throughput of PUT (Linux
-only).
+"""Benchmark of what idle watchers cost the leader: memory, CPU time and PUT throughput (Linux only).
 
-Each watcher watches its own key, which nobody writes. PUTs go to other keys, without and with watchers in
-turn.
+The cluster has three nodes. Each watcher watches its own key, which is never written. PUTs go to other keys,
+alternately without and with watchers.
 """
 
 from __future__ import annotations
@@ -56,7 +55,7 @@ class Watcher(asyncio.Protocol):
 
 @asynccontextmanager
 async def watching(node: Node, count: int) -> AsyncIterator[list[Watcher]]:
-    """Open ``count`` watches. Raises RunError if one is lost. At the end, wait until the node is idle."""
+    """Open ``count`` watches, and wait on exit until the node is idle. Raises RunError if a watch is lost."""
     loop = asyncio.get_running_loop()
     watchers: list[Watcher] = []
     try:
@@ -64,16 +63,16 @@ async def watching(node: Node, count: int) -> AsyncIterator[list[Watcher]]:
             numbers = range(len(watchers), min(count, len(watchers) + CONNECT_BATCH))
             batch = [Watcher(f"idle{number}") for number in numbers]
             watchers += batch
-            for each in batch:
-                await loop.create_connection(lambda each=each: each, node.host, node.port)  # type: ignore[misc]
-            await asyncio.gather(*(each.started for each in batch))
+            for watcher in batch:
+                await loop.create_connection(lambda watcher=watcher: watcher, node.host, node.port)  # type: ignore[misc]
+            await asyncio.gather(*(watcher.started for watcher in batch))
         yield watchers
-        if lost := sum(each.is_lost for each in watchers):
+        if lost := sum(watcher.is_lost for watcher in watchers):
             raise RunError(f"{lost} of {count} watches were closed by the node")
     finally:
-        for each in watchers:
-            if each.transport is not None:
-                each.transport.abort()
+        for watcher in watchers:
+            if watcher.transport is not None:
+                watcher.transport.abort()
 
     async def is_idle() -> bool:
         return await idle_percent(node, 0.5) < IDLE_PERCENT
@@ -82,14 +81,14 @@ async def watching(node: Node, count: int) -> AsyncIterator[list[Watcher]]:
 
 
 async def idle_percent(node: Node, seconds: float) -> float:
-    """CPU time, in percent of a core."""
+    """Measure the node's CPU usage, in percent of a core."""
     meter = CpuMeter([node])
     await asyncio.sleep(seconds)
     return 100 * meter.used_s()[node.name] / seconds
 
 
 async def warm_up(url: str) -> None:
-    """Wait for a key once: the node makes some data structures at the first watch."""
+    """Wait for a key once, because the node creates some data structures lazily on the first watch."""
     async with aiohttp.ClientSession() as session, session.get(f"{url}/v1/kv/none?wait=1ms") as response:
         if response.status != 304:
             raise RunError(f"{response.status} {await response.text()}")
@@ -108,11 +107,11 @@ async def compare_idle(leader: Node, options: argparse.Namespace) -> None:
     async with watching(leader, options.watchers) as watchers:
         after_bytes = resident_bytes(leader.pid)
         after_cpu = await idle_percent(leader, options.idle_seconds)
-        events = min(each.events for each in watchers)
-    each_kib = (after_bytes - before_bytes) / 1024 / options.watchers
+        events = min(watcher.events for watcher in watchers)
+    per_watcher_kib = (after_bytes - before_bytes) / 1024 / options.watchers
     say(
         f"Memory: {before_bytes / MIB:.0f} MiB without watchers, {after_bytes / MIB:.0f} MiB with,"
-        f" {each_kib:.1f} KiB per watcher"
+        f" {per_watcher_kib:.1f} KiB per watcher"
     )
     say(
         f"CPU over {options.idle_seconds:g} s: {before_cpu:.1f} % of a core without watchers,"
@@ -129,7 +128,8 @@ async def compare_puts(leader: Node, options: argparse.Namespace) -> None:
             with_watchers.append(await measure_puts(leader, options))
         say(f"PUT run {number}: {medians(without[-1:])} without, {medians(with_watchers[-1:])} with watchers")
     ratio = statistics.median(
-        b.per_second / a.per_second for a, b in zip(without, with_watchers, strict=True)
+        watched.per_second / baseline.per_second
+        for baseline, watched in zip(without, with_watchers, strict=True)
     )
     say(
         f"PUT medians: {medians(without)} without, {medians(with_watchers)} with watchers, ratio {ratio:.2f};"
@@ -164,8 +164,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("--repetitions", type=int, default=3, help="runs of PUT, without and with watchers")
     parser.add_argument("--seconds", type=int, default=5, help="duration of a run")
-    parser.add_argument("--connections", type=int, default=64, help="of wrk")
-    parser.add_argument("--threads", type=int, default=1, help="of wrk")
+    parser.add_argument("--connections", type=int, default=64, help="number of wrk connections")
+    parser.add_argument("--threads", type=int, default=1, help="number of wrk threads")
     parser.add_argument("--keys", type=int, default=1000, help="number of keys that are written")
     parser.add_argument("--value-bytes", type=int, default=64, help="size of a value")
     return asyncio.run(run(parser.parse_args(arguments)))

@@ -1,4 +1,4 @@
-"""Run nodes and a client's program with a chosen build: this checkout, or an earlier commit.
+"""Support for running nodes and client programs with a chosen build: this checkout, or an earlier commit.
 
 Two builds may have the same version, and the checkout is easy to import by accident. So each process reports
 the directory from which it has imported raftkv, and ``Build`` checks the code in that directory. A check
@@ -34,14 +34,14 @@ PATIENT_OPTIONS = (
 
 _IMPORTED = "Imported raftkv"
 
-# The report has the form of a node's log events.
+# The report has the same format as a node's log events.
 _REPORT = f"""
 import json, os, runpy, raftkv
 report = dict(event={_IMPORTED!r}, level="info", pid=os.getpid(), package=raftkv.__path__[0])
 print(json.dumps(report), flush=True)
 """
 
-# A node repairs what it can't read with the help of the others. These warnings are the only trace of that.
+# A node recovers unreadable data from its peers. These warnings are the only trace of that.
 _DISCARDED = ("Removed an incomplete write", "Can't use the archive")
 
 
@@ -70,7 +70,7 @@ class Build:
 
     @classmethod
     def of_last_release(cls) -> Build:
-        """Raises ``RunError`` if the history lacks the release."""
+        """Return the last release's build. Raises ``RunError`` if the git history lacks the release."""
         try:
             version = previous_release(REPOSITORY)
             return cls.of_revision(release_commit(REPOSITORY, version), version)
@@ -78,17 +78,17 @@ class Build:
             raise RunError(str(error)) from None
 
     def install(self, node: Node) -> None:
-        """Let ``node`` use this build from its next start on."""
+        """Make ``node`` use this build from its next startup."""
         node.program = self._command("runpy.run_module('raftkv', run_name='__main__')")
 
     def check_node(self, node: Node) -> None:
         """Check that the latest process of ``node`` runs this build."""
-        reports = [each for each in node.events(_IMPORTED) if each["pid"] == node.pid]
+        reports = [event for event in node.events(_IMPORTED) if event["pid"] == node.pid]
         assert reports, f"{node.name} hasn't reported which code it runs"
         self._check_package(node.name, Path(reports[-1]["package"]))
 
     async def run_client(self, node: Node) -> None:
-        """Run the program with this build's client, which only uses ``node``."""
+        """Run ``CLIENT_PROGRAM`` with this build's client, connected only to ``node``."""
         process = await self.start_program(CLIENT_PROGRAM, node.url)
         await process.communicate()
         assert process.returncode == 0, f"the client of {self.name} has failed on {node.name}, see above"
@@ -112,9 +112,9 @@ class Build:
         # With -I, Python ignores the working directory and PYTHONPATH.
         return str(self.python), "-I", "-c", _REPORT + statement
 
-    def _check_package(self, user: str, package: Path) -> None:
-        found = _modules_in(package)
-        assert found == self.modules, f"{user} should run {self.name}, but {package} has other code"
+    def _check_package(self, process_name: str, package: Path) -> None:
+        actual = _modules_in(package)
+        assert actual == self.modules, f"{process_name} should run {self.name}, but {package} has other code"
 
 
 @asynccontextmanager
@@ -140,12 +140,12 @@ async def cluster_of(
 def check_logs(cluster: Cluster) -> None:
     """Check that no node has logged an error, or has discarded data."""
     for node in cluster.nodes:
-        found = node.messages()
+        problems = node.messages()
         for event in node.events():
             is_discarded = event["level"] == "warning" and event["event"].startswith(_DISCARDED)
             if is_discarded or event["level"] == "error":
-                found.append(json.dumps(event))
-        assert not found, "\n".join([f"{node.name} has logged:", *found[:10]])
+                problems.append(json.dumps(event))
+        assert not problems, "\n".join([f"{node.name} has logged:", *problems[:10]])
 
 
 def _modules_in(package: Path) -> dict[str, bytes]:

@@ -39,19 +39,19 @@ WRITE_PAUSE_S = 0.1
 DEADLINE_S = 180.0
 DRAIN_S = 20
 EXAMPLE_TIME = "2026-12-27T09:00:00Z"
-# These values fit a small machine, and end the check of a wrong image sooner.
+# These values fit a small machine, and make the check of a wrong image time out sooner.
 SMALL = "--set resources.requests.cpu=100m,resources.requests.memory=256Mi,checkTimeoutSeconds=45"
 
 
 def commands(heading: str) -> list[str]:
-    """The blocks of shell commands in a section of the page."""
+    """Return the shell code blocks in a section of the page."""
     return [textwrap.dedent(block) for block in blocks(section(read(PAGE), heading), "sh")]
 
 
-def wait_until(condition: Callable[[], object], what: str) -> None:
+def wait_until(condition: Callable[[], object], description: str) -> None:
     deadline = time.monotonic() + DEADLINE_S
     while not condition():
-        assert time.monotonic() < deadline, f"gave up waiting until {what}"
+        assert time.monotonic() < deadline, f"gave up waiting until {description}"
         time.sleep(1)
 
 
@@ -62,23 +62,23 @@ class Shell:
         self.directory = directory
         self.namespace = namespace
         self.examples: dict[str, str] = {}
-        """For each example on the page, such as an image, the text that replaces it."""
+        """Replacements for the page's example values, such as an image name."""
         self._env = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
         self.run("umask 077; kubectl config view --raw --flatten --minify >kubeconfig")
         self._env["KUBECONFIG"] = str(directory / "kubeconfig")
         self.run(f"kubectl config set-context --current --namespace {namespace}")
 
     def run(self, script: str, *, fails: bool = False) -> str:
-        """Return the output, with standard error if the script ``fails``, which it then must."""
+        """Run a script and return its stdout. With ``fails``, expect a failure, and include stderr."""
         for example, actual in self.examples.items():
             script = script.replace(example, actual)
         command = ["bash", "-e", "-c", script]
-        done = subprocess.run(
+        result = subprocess.run(
             command, cwd=self.directory, env=self._env, capture_output=True, text=True, check=False
         )
-        output = done.stdout + done.stderr
-        assert bool(done.returncode) == fails, f"exit code {done.returncode} of:\n{script}\n{output}"
-        return output if fails else done.stdout
+        output = result.stdout + result.stderr
+        assert bool(result.returncode) == fails, f"exit code {result.returncode} of:\n{script}\n{output}"
+        return output if fails else result.stdout
 
     def json(self, command: str) -> Any:
         return json.loads(self.run(f"{command} --output json"))
@@ -92,7 +92,7 @@ class Writer:
         self._prefix = f"shop/{secrets.token_hex(4)}/"
         self._stop = threading.Event()
         self.acknowledged: dict[str, tuple[float, float]] = {}
-        """For each key, the times at which its write began and ended."""
+        """The start and end time of each key's write."""
         self.failures: list[str] = []
 
     def __enter__(self) -> Writer:
@@ -117,17 +117,17 @@ class Writer:
     def _write(self) -> None:
         while not self._stop.wait(WRITE_PAUSE_S):
             key = f"{self._prefix}{time.time_ns()}"
-            began = time.time()
+            started = time.time()
             try:
                 self._client.put(key, key)
             except RaftkvError as error:
                 self.failures.append(f"{datetime.now(UTC):%T} {error!r}")
             else:
-                self.acknowledged[key] = (began, time.time())
+                self.acknowledged[key] = (started, time.time())
 
     def wait_for_more(self) -> None:
-        wanted = len(self.acknowledged) + 10
-        wait_until(lambda: len(self.acknowledged) >= wanted, "writes succeed")
+        target = len(self.acknowledged) + 10
+        wait_until(lambda: len(self.acknowledged) >= target, "writes succeed")
 
     def stored(self) -> set[str]:
         return {item.key for item in self._client.scan(self._prefix) if item.text == item.key}
@@ -138,7 +138,7 @@ class Writer:
 
 
 class Steps:
-    """Each public method is a step."""
+    """The test's steps. Each public method is a step that the command line can select by name."""
 
     def __init__(self, shell: Shell, writer: Writer, image: str) -> None:
         self._shell = shell
@@ -199,7 +199,7 @@ class Steps:
         self._shell.examples["worker-1"] = self._shell.json("kubectl get pod raftkv-0")["spec"]["nodeName"]
         before = self._pods()
         try:
-            # If the evicted member has nowhere to go, the drain waits for ever.
+            # If the evicted member can't be rescheduled, the drain waits forever.
             self._shell.run(f"timeout {DRAIN_S} {drain.rstrip()} || [ $? = 124 ]")
             assert before.items() - self._pods().items(), "no member was evicted"
         finally:
@@ -273,14 +273,14 @@ class Steps:
             assert ready == [working["metadata"]["name"]], ready
         shell.run(f"{commands('Update')[1]}kubectl delete secret unresponsive")
 
-    def _restore_to(self, moment: float, script: str) -> None:
-        """Run a restore, which the running client must follow."""
+    def _restore_to(self, restore_point: float, script: str) -> None:
+        """Run a restore, and check that the running client continues to work."""
         assert not self._writer.failures, self._writer.failures
-        began = time.time()
+        started = time.time()
         self._shell.run(script)
         ended = time.time()
         self._writer.wait_for_more()
-        self._check_restored(moment, began, ended)
+        self._check_restored(restore_point, started, ended)
         assert not self._writer.lost(), "writes before the restored point in time are missing"
 
     def _restore_into_new_namespace(self, script: str) -> None:
@@ -293,27 +293,27 @@ class Steps:
         assert not self._writer.lost(), "writes are missing in the new installation"
         say("  restored into a new installation")
 
-    def _check_restored(self, moment: float, began: float, ended: float) -> None:
-        """Check that the writes after ``moment`` are gone, and forget what the restore may have undone."""
+    def _check_restored(self, restore_point: float, started: float, ended: float) -> None:
+        """Check that writes after ``restore_point`` are gone. Stop tracking writes that may be undone."""
         writer = self._writer
         stored = self._writer.stored()
-        for key, (first, last) in list(writer.acknowledged.items()):
-            assert not (first > moment and last < began and key in stored), (
+        for key, (sent, acked) in list(writer.acknowledged.items()):
+            assert not (sent > restore_point and acked < started and key in stored), (
                 f"{key} was written after the moment"
             )
-            if last > moment and first < ended:
+            if acked > restore_point and sent < ended:
                 del writer.acknowledged[key]
         say(f"  {len(writer.failures)} calls failed during the restore")
         writer.failures.clear()
 
     def _return_to_this_revision(self) -> None:
-        """Let the page's rollback go to the revision that is deployed now."""
+        """Point the page's rollback command at the currently deployed revision."""
         history = self._shell.json("helm history raftkv")
-        revision = max(each["revision"] for each in history if each["status"] == "deployed")
+        revision = max(release["revision"] for release in history if release["status"] == "deployed")
         self._shell.examples["rollback raftkv 4"] = f"rollback raftkv {revision}"
 
     def _pods(self) -> dict[str, str]:
-        """The unique id of each member's pod, by name."""
+        """Return the UID of each member's pod, by name."""
         pods = self._shell.json("kubectl get pods --selector app.kubernetes.io/component=member")["items"]
         return {pod["metadata"]["name"]: pod["metadata"]["uid"] for pod in pods}
 
@@ -324,9 +324,11 @@ class Steps:
 
         wait_until(are_ready, f"{count} pods are ready")
         members = self._shell.json("kubectl exec service/raftkv -- raftkv members")["members"]
-        working = [each["id"] for each in members if each["healthy"] and each["role"] in ("leader", "voter")]
+        voters = [
+            member["id"] for member in members if member["healthy"] and member["role"] in ("leader", "voter")
+        ]
         assert len(members) == count, members
-        assert working == [f"raftkv-{n}" for n in range(count)], members
+        assert voters == [f"raftkv-{n}" for n in range(count)], members
 
 
 STEPS = ["install", *(name.replace("_", "-") for name in vars(Steps) if not name.startswith("_"))]
@@ -337,7 +339,8 @@ def _minio(shell: Shell) -> Iterator[str]:
     """Run MinIO where the pods reach it, with the bucket "backups", and write ``s3.env``. Yield its host."""
     with socket.socket(type=socket.SOCK_DGRAM) as route:
         route.connect((shell.json("kubectl get pod raftkv-0")["status"]["podIP"], 8000))
-        host, (port,) = route.getsockname()[0], reserve_ports(1)
+        host = route.getsockname()[0]
+        (port,) = reserve_ports(1)
     bucket = shell.directory / "minio" / "backups"
     password = secrets.token_hex(16)
     bucket.mkdir(parents=True)
@@ -365,7 +368,7 @@ def _install(shell: Shell, script: str) -> None:
     shell.run(
         f"kubectl delete namespace {namespace} --ignore-not-found; kubectl create namespace {namespace}"
     )
-    # The chart must work under the strictest rules for pods.
+    # The chart must work under the strictest Pod Security Standard.
     shell.run(f"kubectl label namespace {namespace} pod-security.kubernetes.io/enforce=restricted")
     shell.run(script.replace("--wait", f"--wait {SMALL}"))
 
@@ -374,10 +377,10 @@ def _client_factory(shell: Shell) -> Callable[[], Client]:
     """Return a function that creates a client with the credentials and the variables of the page."""
     credentials, variables = commands("Connect a client")
     shell.run(credentials)
-    found = dict(re.findall(r"RAFTKV_(\w+)=(.*)", shell.run(f"{variables}env")))
-    ca = shell.directory / found["CA"]
-    token = shell.directory / found["TOKEN_FILE"]
-    return partial(Client, found["ENDPOINTS"], ca=ca, token=token)
+    settings = dict(re.findall(r"RAFTKV_(\w+)=(.*)", shell.run(f"{variables}env")))
+    ca = shell.directory / settings["CA"]
+    token = shell.directory / settings["TOKEN_FILE"]
+    return partial(Client, settings["ENDPOINTS"], ca=ca, token=token)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -407,19 +410,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
             "raftkv.default.svc": f"raftkv.{options.namespace}.svc",
         }
         if "install" in steps:
-            began = time.time()
+            started = time.time()
             _install(shell, commands("Install")[1])
-            say(f"install: {time.time() - began:.0f} s")
+            say(f"install: {time.time() - started:.0f} s")
         writer = stack.enter_context(Writer(_client_factory(shell)))
         for name in (name for name in steps if name != "install"):
-            began = time.time()
+            started = time.time()
             getattr(Steps(shell, writer, options.image), name.replace("-", "_"))()
             writer.wait_for_more()
             violations += [f"{name}: a call failed: {failure}" for failure in writer.failures]
             writer.failures.clear()
             assert not (lost := writer.lost()), f"{name}: {len(lost)} acknowledged writes were lost"
-            took_s = [last - first for first, last in list(writer.acknowledged.values()) if last > began]
-            say(f"{name}: {time.time() - began:.0f} s, {len(took_s)} writes, slowest {max(took_s):.2f} s")
+            took_s = [acked - sent for sent, acked in list(writer.acknowledged.values()) if acked > started]
+            say(f"{name}: {time.time() - started:.0f} s, {len(took_s)} writes, slowest {max(took_s):.2f} s")
     return finish("chart", violations)
 
 

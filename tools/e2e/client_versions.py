@@ -1,4 +1,4 @@
-"""Run one program (``clients/python_program.py``) with clients and nodes of different builds.
+"""Compatibility test that runs ``clients/python_program.py`` with clients and nodes of different builds.
 
 The client of the last release must work with this checkout's nodes, and the other way round.
 """

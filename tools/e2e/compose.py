@@ -1,5 +1,7 @@
-"""Follow docs/operations/docker.md in containers: remove one volume, remove two and recover, and grow to five
-nodes. A sharded store also loses a volume. ``docker.sh`` tests the first start and a failover.
+"""Run the procedures of docs/operations/docker.md in containers.
+
+The test removes one volume, removes two and recovers, and grows to five nodes. A sharded store also loses a
+volume. ``docker.sh`` tests the first startup and a failover.
 """
 
 from __future__ import annotations
@@ -26,25 +28,25 @@ IMAGE = f"raftkv:{PROJECT}"
 DEADLINE_S = 120
 KEYS = [f"key{number}" for number in range(8)]
 
-# These are the published ports in the Compose files and on the page.
+# The published ports in the Compose files and on the page.
 PORTS = (8001, 8002, 8003, 8004, 8005, 8011, 8012, 8013)
 
 
 def docker(*arguments: str) -> str:
     """Run Docker, and return its stdout. The command must succeed."""
-    done = subprocess.run(["docker", *arguments], capture_output=True, text=True, timeout=900, check=False)
-    assert done.returncode == 0, f"docker {shlex.join(arguments)} failed:\n{done.stdout}{done.stderr}"
-    return done.stdout
+    result = subprocess.run(["docker", *arguments], capture_output=True, text=True, timeout=900, check=False)
+    assert result.returncode == 0, f"docker {shlex.join(arguments)} failed:\n{result.stdout}{result.stderr}"
+    return result.stdout
 
 
-def until(condition: Callable[[], object], what: str) -> None:
+def until(condition: Callable[[], object], description: str) -> None:
     deadline_s = time.monotonic() + DEADLINE_S
     while time.monotonic() < deadline_s:
         with suppress(RaftkvError):
             if condition():
                 return
         time.sleep(0.5)
-    raise AssertionError(f"timed out: {what}")
+    raise AssertionError(f"timed out: {description}")
 
 
 def blocks(heading: str) -> list[str]:
@@ -71,7 +73,7 @@ class Project:
         return Client(f"http://127.0.0.1:{self._ports[port]}", learn=False)
 
     def follow(self, commands: str) -> None:
-        """Run commands of the page."""
+        """Run a block of commands from the page."""
         for line in commands.replace("raftkv_", f"{PROJECT}_").splitlines():
             _, command, *arguments = shlex.split(line)
             if command == "compose":
@@ -100,13 +102,15 @@ class Project:
 
             def are_voters() -> bool:
                 members = client.members().members
-                voters = [each for each in members if each.healthy and each.role in ("leader", "voter")]
+                voters = [
+                    member for member in members if member.healthy and member.role in ("leader", "voter")
+                ]
                 return len(voters) == len(members) == count
 
             until(are_voters, f"the node at {port} has {count} voters")
             for key in KEYS:
-                found = client.get(key, timeout=DEADLINE_S)
-                assert found is not None, f"{key} is lost"
+                item = client.get(key, timeout=DEADLINE_S)
+                assert item is not None, f"{key} is lost"
 
 
 @contextmanager
@@ -158,10 +162,10 @@ def grow_to_five(project: Project) -> None:
     project.compose("up", "-d")
     project.expect_voters(8005, 5)
     project.expect_voters(8002, 5)
-    shown = json.loads(
+    statuses = json.loads(
         project.compose("exec", "-T", "n2", "raftkv", "status", "--output=json", "--timeout=30s")
     )
-    assert sorted(each["node"] for each in shown) == ["n1", "n2", "n3", "n4", "n5"], shown
+    assert sorted(status["node"] for status in statuses) == ["n1", "n2", "n3", "n4", "n5"], statuses
     project.compose("kill", "n1", "n2")
     with project.client(8004) as client:
         client.put("five", "nodes", timeout=DEADLINE_S)

@@ -1,11 +1,10 @@
-"""Kill all three nodes at once under load (kill -9), restart them, and check that no acknowledged write is
-lost.
+"""Test that no acknowledged write is lost when all three nodes are killed together under load (kill -9).
 
-Requests that are interrupted may fail, and their writes may exist or not. kill -9 doesn't lose data that the
+Interrupted requests may fail, and their writes may or may not exist. kill -9 doesn't lose data that the
 kernel has received, so this tests recovery, but not fsync.
 
-With ``--power-cut``, each node has a file system of its own, which loses its unsynced data in every crash.
-A control comes first: nodes that don't sync must lose writes, or the cuts would prove nothing.
+With ``--power-cut``, each node has its own file system, which loses its unsynced data in every crash. A
+control run comes first: nodes that don't sync must lose writes, or the power cuts would prove nothing.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ SMALL_FILES = ("--segment-bytes", "64KiB", "--snapshot-bytes", "128KiB")
 
 @dataclass(slots=True)
 class Trial:
-    """A cluster, and the outcomes of all writes to it. It only has ``disks`` if its power is to be cut."""
+    """A cluster, and the outcomes of all writes to it. ``disks`` is empty without ``--power-cut``."""
 
     cluster: Cluster
     disks: Sequence[LoopDisk]
@@ -82,19 +81,19 @@ class Trial:
 
     async def violations(self, node: Node) -> list[str]:
         """Check that ``node`` has the writes of all rounds, and history back to the first revision."""
-        found = self.writes.violations(await self.cluster.items(node, PREFIX))
+        violations = self.writes.violations(await self.cluster.items(node, PREFIX))
         first = next(iter(self.writes.acknowledged))
         reply = await self.cluster.request("GET", node, "/v1/diff", params={"key": first, "from": 1})
         if reply.status != 200:
-            found.append(f"the history can't be read: {reply.status} {reply.body}")
-        return found
+            violations.append(f"the history can't be read: {reply.status} {reply.body}")
+        return violations
 
 
 @asynccontextmanager
 async def running_trial(
     options: argparse.Namespace, program: tuple[str, ...], node_options: Sequence[str] = ()
 ) -> AsyncIterator[Trial]:
-    """Start a cluster of ``program``. If its data is kept, so are the images of its disks."""
+    """Start a cluster that runs ``program``. If its data is kept, so are its disk images."""
     root = make_directory(options.directory)
     mounts = ExitStack()
     disks = list[LoopDisk]()
@@ -122,7 +121,7 @@ async def run_control(options: argparse.Namespace) -> None:
     """Raise ``RunError`` unless a power cut loses acknowledged writes of nodes that don't sync."""
     async with running_trial(options, WITHOUT_SYNCS) as trial:
         cluster = trial.cluster
-        # The cluster itself must survive, so that it can tell which writes are missing.
+        # The cluster itself must survive, so that it can be queried for the missing writes.
         await cluster.until(lambda: all(map(Node.starts_registered, cluster.nodes)), "all nodes have joined")
         for disk in trial.disks:
             disk.sync()
@@ -148,16 +147,18 @@ async def run(options: argparse.Namespace) -> int:
         for number in range(1, options.rounds + 1):
             acknowledged = await trial.crash_under_load(number)
             restart_ms = await trial.restart()
-            # Check through another node each time.
+            # Check through a different node in each round.
             node = cluster.nodes[number % len(cluster.nodes)]
-            found = await trial.violations(node)
-            violations += [f"round {number}, {node.name}: {each}" for each in found]
+            round_violations = await trial.violations(node)
+            violations += [f"round {number}, {node.name}: {violation}" for violation in round_violations]
             say(
                 f"round {number:3}  acknowledged {acknowledged:6}  new leader after {restart_ms:6.0f} ms"
-                f"  {'; '.join(found) or 'all acknowledged writes found'}"
+                f"  {'; '.join(round_violations) or 'all acknowledged writes found'}"
             )
         for node in cluster.nodes:
-            violations += [f"at the end, {node.name}: {each}" for each in await trial.violations(node)]
+            violations += [
+                f"at the end, {node.name}: {violation}" for violation in await trial.violations(node)
+            ]
         cluster.keep_data = bool(violations)
     faults = f"power cuts on {options.power_cut}" if options.power_cut else "crashes"
     say(
@@ -169,11 +170,11 @@ async def run(options: argparse.Namespace) -> int:
 
 def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser(
-        "e2e crash-all", "Kill all nodes at once under load, restart them, and check their data."
+        "e2e crash-all", "Kill all nodes simultaneously under load, restart them, and check their data."
     )
     parser.add_argument("--rounds", type=int, default=20, help="number of crashes")
     parser.add_argument("--writers", type=int, default=12, help="connections that write")
-    parser.add_argument("--seed", type=int, help="of the times and the order of the kills")
+    parser.add_argument("--seed", type=int, help="seed for the timing and order of the kills")
     parser.add_argument(
         "--power-cut",
         choices=FILE_SYSTEMS,

@@ -1,4 +1,4 @@
-"""Restart the workers of a queue with SIGTERM again and again, while jobs arrive.
+"""Test that repeatedly restarts a queue's workers with SIGTERM while jobs arrive.
 
 Each worker is a process that only calls ``work``, with the default options. Its jobs call a service, which is
 down for a while. The service must see each job succeed exactly once, and each worker must exit with 0.
@@ -20,7 +20,7 @@ from tools.bench.common.harness import finish, make_parser, run_main, running_cl
 
 DEADLINE_S = 180.0
 JOBS_PER_S = 10
-RUN_S = 0.5  # of each generation of workers, once all of them are up
+RUN_S = 0.5  # how long each generation of workers runs, once all of them are up
 
 BLOCKING = """
 import socket, sys, time, raftkv
@@ -56,7 +56,7 @@ asyncio.run(main())
 
 
 class Service:
-    """Counts the calls of each job."""
+    """The service that jobs call. It counts each job's successes and failures."""
 
     def __init__(self) -> None:
         self.is_down = False
@@ -79,7 +79,7 @@ class Service:
 
 
 class Workers:
-    """Half of them are blocking, and half asynchronous."""
+    """Worker processes, half of them blocking and half asynchronous."""
 
     def __init__(self, count: int, urls: str, port: int) -> None:
         self._count = count
@@ -90,8 +90,8 @@ class Workers:
     async def start(self) -> None:
         for number in range(self._count):
             program = (BLOCKING, ASYNCHRONOUS)[number % 2]
-            line = (sys.executable, "-c", program, *self._arguments)
-            self._running.append(await asyncio.create_subprocess_exec(*line, stderr=PIPE))
+            command = (sys.executable, "-c", program, *self._arguments)
+            self._running.append(await asyncio.create_subprocess_exec(*command, stderr=PIPE))
 
     async def stop(self) -> None:
         for process in self._running:
@@ -110,14 +110,14 @@ class Workers:
             await process.wait()
 
 
-async def produce(queue: AsyncQueue, ids: list[str], is_enough: asyncio.Event) -> None:
-    while not is_enough.is_set():
+async def produce(queue: AsyncQueue, ids: list[str], stop: asyncio.Event) -> None:
+    while not stop.is_set():
         ids.append(await queue.put("welcome"))
         await asyncio.sleep(1 / JOBS_PER_S)
 
 
 async def until_up(client: AsyncClient, workers: int) -> None:
-    """Each worker has one lease."""
+    """Wait until all workers are up. Each worker holds one lease."""
     while True:
         if len(await client.leases()) >= workers:
             return
@@ -135,12 +135,12 @@ async def until_empty(queue: AsyncQueue) -> None:
 async def deploy(
     client: AsyncClient, service: Service, workers: Workers, options: argparse.Namespace
 ) -> list[str]:
-    """Returns the ids of the jobs."""
+    """Restart the workers repeatedly while producing jobs, and return the job IDs."""
     queue = client.queue("mail")
     ids = list[str]()
-    is_enough = asyncio.Event()
+    stop_producing = asyncio.Event()
     async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(produce(queue, ids, is_enough))
+        tasks.create_task(produce(queue, ids, stop_producing))
         for number in range(options.restarts + 1):
             await workers.start()
             await asyncio.wait_for(until_up(client, options.workers), DEADLINE_S)
@@ -148,12 +148,12 @@ async def deploy(
                 tasks.create_task(service.fail(options.outage))
             if number < options.restarts:
                 await asyncio.sleep(RUN_S)
-                began_s = time.perf_counter()
+                start_s = time.perf_counter()
                 await asyncio.wait_for(workers.stop(), DEADLINE_S)
                 if leases := await client.leases():
                     workers.violations.append(f"{len(leases)} leases have outlived their workers")
-                say(f"restart {number + 1}: the workers stopped within {time.perf_counter() - began_s:.2f} s")
-        is_enough.set()
+                say(f"restart {number + 1}: the workers stopped within {time.perf_counter() - start_s:.2f} s")
+        stop_producing.set()
     await asyncio.wait_for(until_empty(queue), DEADLINE_S)
     await asyncio.wait_for(workers.stop(), DEADLINE_S)
     return ids
@@ -172,9 +172,11 @@ async def run(options: argparse.Namespace) -> int:
         finally:
             await workers.kill()
         violations = [*service.violations, *workers.violations]
-        violations += [f"{each} succeeded {n} times" for each in ids if (n := service.successes[each]) != 1]
-        left = [item.key async for item in client.scan("queues/") if "/workers/" not in item.key]
-        violations += [f"{key} is left" for key in left]
+        violations += [
+            f"{job_id} succeeded {n} times" for job_id in ids if (n := service.successes[job_id]) != 1
+        ]
+        leftover_keys = [item.key async for item in client.scan("queues/") if "/workers/" not in item.key]
+        violations += [f"{key} is left" for key in leftover_keys]
         if options.outage and not service.failures:
             violations.append("no job has met the outage")
         cluster.keep_data = bool(violations)

@@ -23,7 +23,7 @@ TASKS = {{"default": {{"BACKEND": "raftkv.contrib.django.tasks.TaskBackend"}}}}
 
 
 class Project:
-    """A project from ``startproject``, in an environment of its own that has only raftkv's client."""
+    """A project from ``startproject``, in its own virtual environment, without raftkv's server extra."""
 
     def __init__(
         self, programs: Programs, python: str, endpoints: str, database_port: int, tasks: Path
@@ -52,14 +52,14 @@ class Project:
         self._programs.run(*UV, "pip", "install", *options, *packages)
 
     def manage(self, *arguments: str) -> str:
-        """Runs a command of ``manage.py``, and returns its output."""
+        """Run a ``manage.py`` command, and return its output."""
         return self._programs.run(self._python, "manage.py", *arguments)
 
     def start(self, name: str, *arguments: str) -> Program:
-        """Starts a command of ``manage.py``, with the log ``name``."""
+        """Start a ``manage.py`` command in the background, with a log called ``name``."""
         return self._programs.start(name, self._python, "manage.py", *arguments)
 
     def evaluate(self, expression: str) -> Any:
-        """Returns its value, which must be fit for JSON. It can use the names of the module of tasks."""
+        """Evaluate an expression with the names of the tasks module. Its value must be JSON-serializable."""
         code = f"import json; from shop.tasks import *; print(json.dumps({expression}))"
         return json.loads(self.manage("shell", "-v0", "-c", code))

@@ -1,11 +1,12 @@
-"""Check that locks, elections and watches of etcd's clients for Go, Rust and Node survive the leader's death.
+"""Test that locks, elections and watches of etcd's Go, Rust and Node clients survive a leader crash.
 
-The programs in clients/ take ``JOB KEY URL...``, and report in lines that begin with "> ", first "ready".
-``watch`` reports each value. ``lock`` and ``election`` report "acquired", and "released" once their input has
-ended.
+The programs in clients/ take ``JOB KEY URL...``, and report in lines that start with "> ", first "ready".
+``watch`` reports each value. ``lock`` and ``election`` report "acquired", and "released" once their stdin is
+closed.
 
-Two nodes become the leader and are killed, in turn. Go and Node know only these two, so they are sure to lose
-their connection. Rust uses the third: its binding can't resume a call. It has no elections either.
+Two nodes, one after the other, become the leader and are killed. Go and Node know only these two, so they are
+sure to lose their connection. Rust uses the third node, because its binding can't resume a call. It doesn't
+support elections either.
 """
 
 from __future__ import annotations
@@ -29,12 +30,12 @@ SOURCES = Path(__file__).resolve().with_name("clients")
 DEBIAN_GOPATH = "/usr/share/gocode"  # has etcd's client after: apt install golang-etcd-server-dev
 RUST_PACKAGE = "etcd-client-py==0.5.1"
 NODE_PACKAGES = ("etcd3@1.1.2", "@grpc/grpc-js@1.14.7")
-DOWN_S = 14  # longer than the TTL of the leases of Go and Node
+DOWN_S = 14  # longer than the lease TTL of the Go and Node clients
 WATCHED = "counter"
 
 
 def install(programs: Programs) -> dict[str, list[str]]:
-    """Return the command of each client."""
+    """Install the clients, and return the command for each."""
     shutil.copytree(SOURCES, programs.directory, dirs_exist_ok=True)
     programs.run("go", "build", "-o", "go-client", "client.go", GO111MODULE="off", GOPATH=DEBIAN_GOPATH)
     programs.run(sys.executable, "-m", "pip", "install", "--target", ".", RUST_PACKAGE)
@@ -60,22 +61,22 @@ class Trial:
         self.programs = programs
         self.survivor, *self.victims = cluster.nodes
         self.watchers: dict[str, Program] = {}
-        self.pairs: dict[str, tuple[Program, Program]] = {}  # one holds, the other waits
+        self.pairs: dict[str, tuple[Program, Program]] = {}  # (holder, waiter)
         self.values: list[str] = []
 
     async def start(self, language: str, command: Sequence[str]) -> None:
         urls = [node.url for node in ([self.survivor] if language == "Rust" else self.victims)]
 
-        async def started(name: str, job: str, key: str, report: str) -> Program:
+        async def launch(name: str, job: str, key: str, report: str) -> Program:
             program = self.programs.start(f"{language}-{name}", *command, job, key, *urls)
             await until_reported(program, report)
             return program
 
-        self.watchers[language] = await started("watch", "watch", WATCHED, "ready")
+        self.watchers[language] = await launch("watch", "watch", WATCHED, "ready")
         for job in ["lock"] if language == "Rust" else ["lock", "election"]:
             key = f"{language} {job}"
-            holder = await started(f"{job}-holder", job, key, "acquired")
-            self.pairs[key] = holder, await started(f"{job}-waiter", job, key, "ready")
+            holder = await launch(f"{job}-holder", job, key, "acquired")
+            self.pairs[key] = holder, await launch(f"{job}-waiter", job, key, "ready")
 
     async def write(self, duration_s: float) -> None:
         end = time.monotonic() + duration_s
@@ -91,7 +92,7 @@ class Trial:
         status = await etcd_call(session, node.url, "/v3/maintenance/status", {})
         target = {"targetID": status["header"]["member_id"]}
         await etcd_call(session, leader.url, "/v3/maintenance/transfer-leadership", target)
-        await self.write(DOWN_S / 2)  # clients need time to connect to a node that is back
+        await self.write(DOWN_S / 2)  # clients need time to reconnect to a restarted node
         assert await self.cluster.leader() is node, f"{node.name} isn't the leader"
         say(f"kill -9 the leader {node.name}, for {DOWN_S} s")
         node.kill()

@@ -1,4 +1,4 @@
-"""Try well-known programs with raftkv, across a kill -9 of the leader. Those not on PATH are skipped."""
+"""Test CoreDNS and Traefik against raftkv across a kill -9 of the leader. Missing programs are skipped."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def until_ok(session: aiohttp.ClientSession, program: Program, url: str) -
 
 
 def resolve(port: int, name: str) -> str:
-    """The name's only IPv4 address, with which a DNS response ends. Empty without a response."""
+    """Return the name's only IPv4 address (the end of the DNS response), or "" if there is no response."""
     labels = b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
     query = struct.pack(">6H", 1, 0, 1, 0, 0, 0) + labels + struct.pack(">BHH", 0, 1, 1)
     with socket.socket(type=socket.SOCK_DGRAM) as udp, suppress(OSError):
@@ -116,8 +116,8 @@ async def run(options: argparse.Namespace) -> int:
 
 
 def main(arguments: Sequence[str] | None) -> int:
-    parser = make_parser("e2e etcd-programs", "Try CoreDNS and Traefik with raftkv.")
-    parser.add_argument("--only", choices=TRIALS, help="try only this program")
+    parser = make_parser("e2e etcd-programs", "Test CoreDNS and Traefik against raftkv.")
+    parser.add_argument("--only", choices=TRIALS, help="test only this program")
     return asyncio.run(run(parser.parse_args(arguments)))
 
 

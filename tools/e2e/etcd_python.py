@@ -1,7 +1,7 @@
-"""Check that watches of aetcd and etcd3gw, which never resume one, miss nothing.
+"""Check that aetcd and etcd3gw, which never resume a watch, miss no events.
 
-Their node first loses its quorum. Then their processes are suspended, while more is written than the sockets
-can hold.
+First their node loses quorum. Then the clients are suspended while more data is written than the socket
+buffers can hold.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tools.e2e.programs import Programs
 
 LIBRARIES = {"aetcd": "1.0.0", "etcd3gw": "2.8.0"}
 OUTAGE_S = 15
-# This is longer than any limit for clients that don't read.
+# Longer than every timeout for clients that stop reading.
 SUSPENDED_S = 40
 PADDING = " " + "x" * 100_000
 
@@ -69,7 +69,7 @@ async def run(options: argparse.Namespace) -> int:
 
 
 def main(arguments: Sequence[str] | None) -> int:
-    parser = make_parser("e2e etcd-python", "Try watches of aetcd and etcd3gw during outages and pauses.")
+    parser = make_parser("e2e etcd-python", "Test aetcd and etcd3gw watches across outages and pauses.")
     return asyncio.run(run(parser.parse_args(arguments)))
 
 

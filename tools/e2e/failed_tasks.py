@@ -1,7 +1,7 @@
-"""Stop PostgreSQL for 10 s amid 300 tasks of a new Django project, and repair that as its team would.
+"""Stop PostgreSQL for 10 s while a new Django project runs 300 tasks, then recover as an operator would.
 
-The worker must print the failures, and an alert must fire on the nodes' metrics. In Chromium, the test reads
-a traceback and retries all failed tasks. In a second round, automatic retries make all that unnecessary.
+The worker must log the failures, and an alert must fire on the nodes' metrics. In Chromium, the test reads a
+traceback and retries all failed tasks. In a second round, automatic retries replace the manual recovery.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ TASKS = 300
 OUTAGE_S = 10
 QUEUE = "django.default"
 
-# With these timeouts, a busy browser causes no elections, which would raise other alerts.
+# Long enough that the browser's CPU load causes no elections, which would fire other alerts.
 STEADY = ("--election-timeout-min=2s", "--election-timeout-max=3s")
 
 WITH_RETRIES = 'TASKS["default"]["OPTIONS"] = {"RETRY": True}\n'
 
 
 class Scenario:
-    """The two rounds, on one cluster and one project."""
+    """Runs the manual-retry and automatic-retry rounds on the same cluster and project."""
 
     def __init__(self, programs: Programs, cluster: LocalCluster, python: str) -> None:
         self._cluster = cluster
@@ -46,21 +46,21 @@ class Scenario:
         self._project = Project(programs, python, endpoints, self._database.port, MODULE)
         self._prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"))
 
-    def run(self, pictures: Path) -> None:
+    def run(self, screenshot_dir: Path) -> None:
         self._check_alerts()
         with self._outage("manual-retries") as ids:
             failed = self._queue.stats().dead
             assert 0 < failed < TASKS, f"{failed} of {TASKS} tasks are dead letters"
             self._check_statuses(ids, FAILED=failed, SUCCESSFUL=TASKS - failed)
             self._check_alerts(RaftkvDeadLetters=1)
-            repair_in_browser(self._cluster.nodes[0].url, failed, pictures)
+            repair_in_browser(self._cluster.nodes[0].url, failed, screenshot_dir)
         self._project.configure(WITH_RETRIES)
         with self._outage("automatic-retries"):
             assert not self._queue.stats().dead, "tasks were given up in spite of retries"
 
     @contextmanager
     def _outage(self, name: str) -> Iterator[list[str]]:
-        """Runs tasks through an outage, and yields their ids. After the block, all must succeed."""
+        """Run tasks through an outage and yield their IDs. After the block, all of them must succeed."""
         say(f"{name}: PostgreSQL stops for {OUTAGE_S} s")
         self._database.query("TRUNCATE sent")
         ids = self._project.evaluate(
@@ -90,12 +90,14 @@ class Scenario:
         return not (stats.waiting or stats.delayed or stats.running)
 
     def _check_statuses(self, ids: list[str], **expected: int) -> None:
-        found = Counter(self._project.evaluate(f"[send_invoice.get_result(each).status for each in {ids}]"))
-        assert found == expected, f"Django reports {found}, instead of {expected}"
+        statuses = Counter(
+            self._project.evaluate(f"[send_invoice.get_result(each).status for each in {ids}]")
+        )
+        assert statuses == expected, f"Django reports {statuses}, instead of {expected}"
         say(f"  tasks: {expected}")
 
     def _check_alerts(self, **warnings: int) -> None:
-        """Checks that exactly these alerts fire if the metrics stay as they are now."""
+        """Check that exactly these alerts fire if the metrics keep their current values."""
         asyncio.run(self._prometheus.scrape())
         self._prometheus.hold(minutes=6)
         self._prometheus.expect(warning=warnings)
@@ -103,11 +105,11 @@ class Scenario:
         say(f"  alerts: {', '.join(warnings) or 'none'}")
 
 
-def repair_in_browser(url: str, failed: int, pictures: Path) -> None:
-    def photograph(name: str) -> None:
+def repair_in_browser(url: str, failed: int, screenshot_dir: Path) -> None:
+    def take_screenshots(name: str) -> None:
         for suffix, width, height in (("-narrow", 360, 1100), ("", 1280, 700)):
             page.set_viewport_size({"width": width, "height": height})
-            page.screenshot(path=pictures / f"{name}{suffix}.png")
+            page.screenshot(path=screenshot_dir / f"{name}{suffix}.png")
             assert page.evaluate("document.documentElement.scrollWidth") <= width, f"{name} is too wide"
 
     with chromium() as browser:
@@ -117,11 +119,11 @@ def repair_in_browser(url: str, failed: int, pictures: Path) -> None:
         page.locator("header").get_by_role("link", name="Jobs").click()
         click(page, f"{failed} failed in {QUEUE}")
         see(page, "@example.com")
-        photograph("jobs")
+        take_screenshots("jobs")
         page.get_by_role("link", name="shop.tasks.send_invoice").first.click()
         see(page, "in send_invoice")
         see(page, "django.db.utils.OperationalError")
-        photograph("job")
+        take_screenshots("job")
         click(page, QUEUE)
         click(page, "Retry all")
         click(page, "Confirm")
@@ -129,9 +131,9 @@ def repair_in_browser(url: str, failed: int, pictures: Path) -> None:
 
 
 def main(arguments: Sequence[str] | None) -> int:
-    parser = make_parser("e2e failed-tasks", "Stop PostgreSQL amid Django's tasks, and retry them.")
-    parser.add_argument("--python", default=">=3.12", help="the project's Python: a version or a program")
-    parser.add_argument("--screenshots", type=Path, metavar="DIR", help="keep pictures of the dashboard here")
+    parser = make_parser("e2e failed-tasks", "Stop PostgreSQL while Django tasks run, then retry them.")
+    parser.add_argument("--python", default=">=3.12", help="the project's Python version or executable")
+    parser.add_argument("--screenshots", type=Path, metavar="DIR", help="save dashboard screenshots here")
     options = parser.parse_args(arguments)
     if CHROMIUM is None or shutil.which("promtool") is None:
         raise RunError("Chromium or promtool isn't installed. Debian: apt install chromium prometheus")

@@ -47,7 +47,9 @@ METADATA = {"Accept": "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v
 
 class ApiServer:
     def __init__(self, cluster: Cluster, programs: Programs) -> None:
-        (port,), token, (ca, certificate, key) = reserve_ports(1), secrets.token_hex(), user_files()
+        (port,) = reserve_ports(1)
+        token = secrets.token_hex()
+        ca, certificate, key = user_files()
         programs.write("tokens.csv", f"{token},admin,1,system:masters\n")
         programs.run("openssl", "genrsa", "-out", "accounts.key", "2048")
         self._programs = programs
@@ -67,7 +69,7 @@ class ApiServer:
 
     async def start(self) -> Program:
         program = self._programs.start("kube-apiserver", "kube-apiserver", *self._options.split())
-        # A list with a selector is refused until the cache has all Secrets.
+        # A list request with a selector is rejected until the cache has loaded all Secrets.
         for path in ("/readyz", NAMESPACE, f"{SECRETS}?resourceVersion=0&labelSelector=none"):
             await until_ok(self.session, program, path)
         return program
@@ -78,23 +80,26 @@ class ApiServer:
             return await response.json()
 
     async def change(self, method: str, path: str = "", body: object = None) -> None:
-        """Repeats a request whose outcome is unknown, as controllers do."""
+        """Send a write request, and retry it while its outcome is unknown, as controllers do."""
         attempts = count()
 
         async def is_done() -> bool:
-            is_repeated = next(attempts) > 0
+            is_retry = next(attempts) > 0
             async with self.session.request(method, SECRETS + path, json=body, headers=METADATA) as response:
                 text = await response.text()
             if response.status >= 500:
                 return False
-            assert response.ok or (is_repeated and response.status in (404, 409)), text
+            assert response.ok or (is_retry and response.status in (404, 409)), text
             return True
 
         await until(is_done, f"{method} succeeds", DEADLINE_S)
 
 
 def check_with_kubeadm(cluster: Cluster, programs: Programs) -> None:
-    """Its other checks are about this machine, so all errors are turned into warnings."""
+    """Run kubeadm's preflight check for external etcd.
+
+    The other preflight checks concern this machine, so all errors are downgraded to warnings.
+    """
     files = dict(zip(("caFile", "certFile", "keyFile"), map(str, user_files()), strict=True))
     documents: list[dict[str, Any]] = [
         {
@@ -108,7 +113,7 @@ def check_with_kubeadm(cluster: Cluster, programs: Programs) -> None:
             "etcd": {"external": {"endpoints": [node.url for node in cluster.nodes], **files}},
         },
     ]
-    texts = [json.dumps({"apiVersion": "kubeadm.k8s.io/v1beta4", **each}) for each in documents]
+    texts = [json.dumps({"apiVersion": "kubeadm.k8s.io/v1beta4", **document}) for document in documents]
     programs.write("kubeadm.yaml", "\n---\n".join(texts))
     command = "kubeadm init phase preflight --config=kubeadm.yaml --dry-run --v=1"
     output = programs.run(*command.split(), KUBEADM_INIT_DRYRUN_DIR=str(programs.directory))
@@ -121,49 +126,53 @@ def data_of(name: str) -> dict[str, str]:
 
 
 async def fill(server: ApiServer, names: Sequence[str]) -> None:
-    async def create(some: Sequence[str]) -> None:
-        for name in some:
+    async def create(writer_names: Sequence[str]) -> None:
+        for name in writer_names:
             await server.change("POST", body={"metadata": {"name": name}, "data": data_of(name)})
 
-    await asyncio.gather(*(create(names[at::WRITERS]) for at in range(WRITERS)))
+    await asyncio.gather(*(create(names[writer::WRITERS]) for writer in range(WRITERS)))
 
 
 async def check_contents(server: ApiServer, names: Sequence[str]) -> None:
-    found = []
+    listed_names = []
     cursor = ""
     while cursor is not None:
         page = await server.list(limit="50", **{"continue": cursor})
         for item in page["items"]:
-            found.append(name := item["metadata"]["name"])
+            listed_names.append(name := item["metadata"]["name"])
             assert item["data"] == data_of(name), f"The Secret {name} has other data"
         cursor = page["metadata"].get("continue")
-    assert found == names, f"{len(found)} of {len(names)} Secrets are listed"
+    assert listed_names == names, f"{len(listed_names)} of {len(names)} Secrets are listed"
 
 
 async def watch_across_failover(server: ApiServer, cluster: Cluster) -> int:
-    """Returns the number of changes. One watch must get each of them once, and in its writer's order."""
-    made: list[list[tuple[str, str]]] = [[] for _ in range(WRITERS)]
+    """Check that a watch receives every change exactly once, in per-writer order. Return the event count."""
+    changes_by_writer: list[list[tuple[str, str]]] = [[] for _ in range(WRITERS)]
     seen: list[tuple[str, str]] = []
-    is_over = asyncio.Event()
+    stop_writing = asyncio.Event()
 
     async def write(writer: int) -> None:
-        while not is_over.is_set():
-            name = f"w{writer}-{len(made[writer])}"
+        while not stop_writing.is_set():
+            name = f"w{writer}-{len(changes_by_writer[writer])}"
             await server.change("POST", body={"metadata": {"name": name}})
             await server.change("DELETE", f"/{name}")
-            made[writer] += ("ADDED", name), ("DELETED", name)
+            changes_by_writer[writer] += ("ADDED", name), ("DELETED", name)
 
-    async def more_changes() -> None:
-        wanted = [len(each) + CHANGES // WRITERS for each in made]
-        await until(lambda: all(map(int.__le__, wanted, map(len, made))), "all writers continue", DEADLINE_S)
+    async def wait_for_changes() -> None:
+        targets = [len(changes) + CHANGES // WRITERS for changes in changes_by_writer]
+        await until(
+            lambda: all(map(int.__le__, targets, map(len, changes_by_writer))),
+            "all writers continue",
+            DEADLINE_S,
+        )
 
     async def fail_over() -> None:
-        await more_changes()
+        await wait_for_changes()
         await kill_leader(cluster)
-        await more_changes()
-        is_over.set()
+        await wait_for_changes()
+        stop_writing.set()
 
-    async def act() -> None:
+    async def run_workload() -> None:
         await asyncio.gather(fail_over(), *map(write, range(WRITERS)))
         await server.change("POST", body={"metadata": {"name": "last"}})
 
@@ -177,20 +186,20 @@ async def watch_across_failover(server: ApiServer, cluster: Cluster) -> int:
 
     version = (await server.list(limit="1"))["metadata"]["resourceVersion"]
     async with server.session.get(f"{SECRETS}?watch=1&resourceVersion={version}") as watch:
-        await asyncio.gather(act(), read(watch))
-    for writer, expected in enumerate(made):
-        found = [each for each in seen if each[1].startswith(f"w{writer}-")]
-        assert found == expected, f"The watch got {found} instead of {expected}"
+        await asyncio.gather(run_workload(), read(watch))
+    for writer, expected in enumerate(changes_by_writer):
+        received = [event for event in seen if event[1].startswith(f"w{writer}-")]
+        assert received == expected, f"The watch got {received} instead of {expected}"
     return len(seen)
 
 
 def plan_cluster(options: argparse.Namespace) -> Cluster:
     directory = make_directory(options.directory)
-    issued = node_files()
+    tls_files = node_files()
     nodes = StandaloneNode.plan_cluster(directory, 3, options=["--client-cert-auth"])
     for node in nodes:
-        node.tls = issued.certificate, issued.key, issued.ca
-    context = ssl.create_default_context(cafile=issued.ca)
+        node.tls = tls_files.certificate, tls_files.key, tls_files.ca
+    context = ssl.create_default_context(cafile=tls_files.ca)
     context.load_cert_chain(user_files().certificate, user_files().key)
     return Cluster([*nodes], aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=context)), directory)
 
@@ -199,11 +208,11 @@ async def run(options: argparse.Namespace) -> int:
     if missing := [name for name in ("kubeadm", "kube-apiserver", "openssl") if not shutil.which(name)]:
         raise RunError(f"Not on PATH: {', '.join(missing)}. Install conda-forge's kubernetes and openssl.")
     names = [f"s{number:06}" for number in range(options.megabytes * 1_000_000 // SECRET_BYTES)]
-    began_s = time.monotonic()
+    started_s = time.monotonic()
 
     async def report(text: str) -> None:
         term = (await cluster.running_status(await cluster.leader()))["term"]
-        say(f"{time.monotonic() - began_s:4.0f} s, term {term}: {text}")
+        say(f"{time.monotonic() - started_s:4.0f} s, term {term}: {text}")
 
     async with started(plan_cluster(options)) as cluster:
         with Programs(cluster.directory) as programs:
@@ -227,7 +236,7 @@ async def run(options: argparse.Namespace) -> int:
 
 def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser("e2e kubernetes", "Run kubeadm's check and Kubernetes' API server with raftkv.")
-    parser.add_argument("--megabytes", type=int, default=1000, help="the size of all objects together")
+    parser.add_argument("--megabytes", type=int, default=1000, help="total size of all objects")
     return asyncio.run(run(parser.parse_args(arguments)))
 
 

@@ -1,4 +1,4 @@
-"""Print the last release and its commit. If the checkout lacks that commit, say why, and exit with 3."""
+"""Print the last release and its commit. If the checkout lacks that commit, explain why and exit with 3."""
 
 from __future__ import annotations
 

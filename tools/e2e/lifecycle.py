@@ -1,4 +1,4 @@
-"""Overwrite few keys many times, and check that disk usage stays bounded. Then replace a node under load.
+"""Overwrite a few keys many times, and check that disk usage stays bounded. Then replace a node under load.
 
 The node is killed, and its disk is erased. The node that replaces it must catch up from a snapshot and the
 entries after it, while the load continues. No request through a running node may fail, and at the end every
@@ -40,12 +40,13 @@ OPTIONS = (
     *("--segment-bytes", str(SEGMENT_BYTES)),
 )
 
-# A snapshot contains the history that is in memory. If it is larger than SNAPSHOT_BYTES, a node waits for
-# more log before it takes the next one (docs/internals/snapshots.md), and the bound below doesn't apply.
+# A snapshot includes the in-memory history. If a snapshot exceeds SNAPSHOT_BYTES, the node lets the log grow
+# further before the next one (docs/internals/snapshots.md), and the bound below doesn't apply.
 SHORT_HISTORY = ("--history-changes", "20000")
 MAX_SNAPSHOTS = 2
-# The log is kept from the older snapshot on: SNAPSHOT_BYTES up to the newer one, as much until the next one
-# is due, half of that while it is taken (at these rates), the margin, and a partial segment at both ends.
+# The log is retained from the older snapshot onward: SNAPSHOT_BYTES up to the newer snapshot, the same again
+# until the next is due, half of that while it is written (at these rates), the margin, and a partial segment
+# at each end.
 MAX_SEGMENTS = (5 * SNAPSHOT_BYTES // 2 + MARGIN_BYTES) // SEGMENT_BYTES + 2
 DEADLINE_S = 120.0
 LOAD_AFTER_S = 2.0
@@ -63,16 +64,16 @@ class Writers:
     stopping: bool = False
 
     async def run(self, session: aiohttp.ClientSession, nodes: Sequence[Node], puts: int | None) -> None:
-        """Write ``puts`` values. None: write until ``stopping`` is set."""
+        """Write ``puts`` values or, if ``puts`` is None, write until ``stopping`` is set."""
         self.stopping = False
         limit = None if puts is None else self.written + puts
 
         async def write(writer: int) -> None:
             number = 0
-            own = range(writer, self.keys, self.writers)
+            key_numbers = range(writer, self.keys, self.writers)
             while not self.stopping and (limit is None or self.written < limit):
                 self.written += 1
-                key = f"{PREFIX}{own[number % len(own)]:05}"
+                key = f"{PREFIX}{key_numbers[number % len(key_numbers)]:05}"
                 number += 1
                 value = f"{self.written}".ljust(VALUE_BYTES, ".")
                 node = nodes[writer % len(nodes)]
@@ -87,10 +88,10 @@ class Writers:
 
 
 def check_disk_usage(cluster: Cluster) -> list[str]:
-    """Print what each data directory holds. Return violations of the bounds."""
+    """Print each node's disk usage, and return any violations of the bounds."""
     violations = []
     for node in cluster.nodes:
-        # A file may be removed in the meantime.
+        # The node may delete files concurrently.
         sizes = {path.name: path.stat().st_size for path in node.data_dir.iterdir() if path.exists()}
         segments = sum(name.endswith(".log") for name in sizes)
         snapshots = sum(name.endswith(".snap") for name in sizes)
@@ -104,7 +105,7 @@ def check_disk_usage(cluster: Cluster) -> list[str]:
 
 
 async def check_data(cluster: Cluster, writers: Writers) -> list[str]:
-    """Every node must hold the last acknowledged values."""
+    """Return a violation for each node that doesn't hold the last acknowledged values."""
     violations = []
     for node in cluster.nodes:
         data = {key: item["value"] for key, item in (await cluster.items(node, PREFIX)).items()}
@@ -128,12 +129,12 @@ async def replace(cluster: Cluster, lost: Node, contact: Node) -> Node:
         if response.status != 200:
             raise RunError(f"{node.name} was not added: {response.status} {await response.text()}")
 
-    async def replaced() -> bool:
+    async def is_replaced() -> bool:
         async with cluster.session.get(members_url) as response:
-            roles = {each["id"]: each["role"] for each in (await response.json())["members"]}
+            roles = {member["id"]: member["role"] for member in (await response.json())["members"]}
         return roles.get(node.name) in ("voter", "leader") and lost.name not in roles
 
-    await cluster.until(replaced, f"{node.name} has replaced {lost.name}", DEADLINE_S)
+    await cluster.until(is_replaced, f"{node.name} has replaced {lost.name}", DEADLINE_S)
     return node
 
 
@@ -142,8 +143,8 @@ async def run(options: argparse.Namespace) -> int:
         writers = Writers(options.keys, options.writers)
         started = time.perf_counter()
         await writers.run(cluster.session, cluster.nodes, options.puts)
-        took_s = time.perf_counter() - started
-        say(f"{writers.written:,} PUTs over {options.keys:,} keys in {took_s:.0f} s. Disk usage:")
+        elapsed_s = time.perf_counter() - started
+        say(f"{writers.written:,} PUTs over {options.keys:,} keys in {elapsed_s:.0f} s. Disk usage:")
         violations = check_disk_usage(cluster)
         lost = (await cluster.leader()) if options.leader else cluster.others(await cluster.leader())[0]
         survivors = cluster.others(lost)
@@ -175,7 +176,7 @@ def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser("e2e lifecycle", "Check disk usage after many writes, then replace a node.")
     parser.add_argument("--puts", type=int, default=300_000, help="number of writes")
     parser.add_argument("--keys", type=int, default=1_000, help="number of keys")
-    parser.add_argument("--writers", type=int, default=96, help="connections that write")
+    parser.add_argument("--writers", type=int, default=96, help="number of writer connections")
     parser.add_argument("--leader", action="store_true", help="replace the leader instead of a follower")
     return asyncio.run(run(parser.parse_args(arguments)))
 

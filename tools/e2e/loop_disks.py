@@ -1,6 +1,7 @@
-"""Real file systems on loop devices, whose power can be cut. They need Linux and root.
+"""Real file systems on loop devices, for simulating power loss. Requires Linux and root.
 
-A cut discards what the kernel hasn't written to the device. A drive's own cache isn't imitated.
+A power cut discards data that the kernel hasn't written to the device. The drive's write cache isn't
+simulated.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _NO_LOG_FLUSH = 2
 
 @dataclass(frozen=True, slots=True)
 class LoopDisk:
-    """A file system at ``path``, which is stored in the sparse file ``image``."""
+    """A file system mounted at ``path`` and backed by the sparse file ``image``."""
 
     path: Path
     image: Path
@@ -35,12 +36,12 @@ class LoopDisk:
         _run("mount", "-o", "loop", self.image, self.path)
 
     def sync(self) -> None:
-        """Make everything durable that was written so far."""
+        """Make all previous writes durable."""
         _run("sync", "--file-system", self.path)
 
     def cut_power(self) -> None:
-        """Shut the file system down, without writing its journal or the page cache."""
-        # Without a mounted disk, the call would shut down the machine's own file system.
+        """Shut down the file system without flushing its journal or the page cache."""
+        # Without a mounted disk, the ioctl would shut down the host's file system.
         if not self.path.is_mount():
             raise RunError(f"The power wasn't cut, because no disk is mounted at {self.path}")
         descriptor = os.open(self.path, os.O_RDONLY)
@@ -59,7 +60,7 @@ class LoopDisk:
 
 @contextmanager
 def loop_disk(path: Path, file_system: str) -> Iterator[LoopDisk]:
-    """Mount a new file system at ``path``. At the end, unmount it, and leave its image next to ``path``.
+    """Mount a new file system at ``path``. On exit, unmount it and leave its image next to ``path``.
 
     Raises ``RunError`` if this machine can't do that.
     """

@@ -1,4 +1,4 @@
-"""Read at every consistency level while the leader of three nodes is partitioned, on both sides.
+"""Read at every consistency level on both sides of a partition that isolates the leader of three nodes.
 
 ``scripts/e2e partition-demo`` prints the results, and ``test_consistency.py`` checks them.
 """
@@ -23,7 +23,7 @@ LEVELS = {
     "stale, min_revision=2": "consistency=stale&min_revision=2",
 }
 Replies = Mapping[str, Reply]
-"""By level."""
+"""Read responses by consistency level."""
 
 
 async def read_all_levels(cluster: Cluster, node: Node, wait: str = "500ms") -> Replies:
@@ -34,9 +34,10 @@ async def read_all_levels(cluster: Cluster, node: Node, wait: str = "500ms") -> 
 
 
 async def partition(directory: Path) -> tuple[Replies, Replies, Replies]:
-    """Write "old", partition the leader, and write "new" through the others. Return the replies of a follower
-    before the partition, of the old leader once its data is older than ``MAX_STALENESS``, and of the
-    majority.
+    """Write "old", partition the leader, and write "new" through the majority.
+
+    Return the read responses from a follower before the partition, from the old leader once its data is older
+    than ``MAX_STALENESS``, and from the majority.
     """
     options = ("--leader-lease", f"{LEASE_MS}ms")
     async with running_with_relays(directory, options=options) as (cluster, network):

@@ -1,7 +1,7 @@
 """Run three PostgreSQL servers with Patroni on raftkv. Kill the primary, then raftkv's leader, then both.
 
-All the time, every server is asked to insert rows, and whether it is a primary. No acknowledged row may be
-lost, and there may never be two primaries. Patroni has its default timeouts, so this takes a few minutes.
+Throughout, the test sends inserts to every server and polls its role. No acknowledged row may be lost, and
+there may never be two primaries. Patroni uses its default timeouts, so this takes a few minutes.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ from tools.bench.common.wrk import require_tools
 from tools.e2e.postgres import ACCOUNT, postgres_directory
 from tools.e2e.programs import Program, Programs
 
-TTL_S = 30  # of the primary's lease: Patroni's default
+TTL_S = 30  # Patroni's default TTL for the primary's lease
 DEADLINE_S = 180
 PAUSE_S = 0.05
 RECONNECT_S = 0.5
 
 
 class Connection:
-    """A psql process, which is started again after an error."""
+    """A psql process that is restarted after an error."""
 
     def __init__(self, port: int) -> None:
         self._url = f"postgresql://postgres@{HOST}:{port}/postgres"
         self._psql: Process | None = None
 
     async def query(self, sql: str) -> str:
-        """The column ``value`` of the only row. Empty after an error or a warning."""
+        """Return the ``value`` column of the single result row, or "" after an error or warning."""
         if self._psql is None:
             command = (postgres_directory() / "psql", "-XAtq", self._url)
             self._psql = await asyncio.create_subprocess_exec(
@@ -66,17 +66,17 @@ class Connection:
         psql, self._psql = self._psql, None
         if psql is not None:
             if psql.returncode is None:
-                # Process.kill() may reap it, about which asyncio warns.
+                # Process.kill() may reap the child, which triggers an asyncio warning.
                 with suppress(ProcessLookupError):
                     os.kill(psql.pid, signal.SIGKILL)
             await psql.communicate()
             assert psql.stdin is not None
-            with suppress(ConnectionError):  # it has exited without reading
+            with suppress(ConnectionError):  # psql exited without reading its input
                 await psql.stdin.wait_closed()
 
 
 class Server:
-    """Patroni and its PostgreSQL."""
+    """A Patroni process and the PostgreSQL server that it manages."""
 
     patroni: Program
 
@@ -84,7 +84,7 @@ class Server:
         self.name = name
         self._programs = programs
         self.port, self._api_port = reserve_ports(2)
-        self.is_primary = False  # according to its last answer
+        self.is_primary = False  # as of the last poll
         self.promotions = 0
         self.acknowledged: list[int] = []
         self._home = programs.directory / name
@@ -133,10 +133,10 @@ class Server:
         self.patroni.kill()
         self._signal_postgres(signal.SIGKILL)
 
-    def _signal_postgres(self, number: int) -> None:
+    def _signal_postgres(self, signum: int) -> None:
         with suppress(FileNotFoundError, ProcessLookupError):
-            # The id is negative during a recovery in single-user mode.
-            os.kill(abs(int((self._home / "data/postmaster.pid").read_text().split()[0])), number)
+            # The PID is negative during recovery in single-user mode.
+            os.kill(abs(int((self._home / "data/postmaster.pid").read_text().split()[0])), signum)
 
     async def query(self, sql: str) -> str:
         async with aclosing(Connection(self.port)) as connection:
@@ -153,25 +153,25 @@ class Trial:
     async def write(self, server: Server) -> None:
         async with aclosing(Connection(server.port)) as connection:
             for row in self._rows:
-                answer = await connection.query(f"INSERT INTO trial VALUES ({row}) RETURNING value")
-                if answer:
+                result = await connection.query(f"INSERT INTO trial VALUES ({row}) RETURNING value")
+                if result:
                     server.acknowledged.append(row)
-                await asyncio.sleep(PAUSE_S if answer else RECONNECT_S)
+                await asyncio.sleep(PAUSE_S if result else RECONNECT_S)
 
     async def observe(self, server: Server) -> None:
         async with aclosing(Connection(server.port)) as connection:
             while True:
-                answer = await connection.query("SELECT pg_is_in_recovery() AS value")
-                server.promotions += answer == "f" and not server.is_primary
-                server.is_primary = answer == "f"
-                if len(names := [each.name for each in self.servers if each.is_primary]) > 1:
+                result = await connection.query("SELECT pg_is_in_recovery() AS value")
+                server.promotions += result == "f" and not server.is_primary
+                server.is_primary = result == "f"
+                if len(names := [peer.name for peer in self.servers if peer.is_primary]) > 1:
                     self.violations.add(f"{' and '.join(names)} were primaries at the same time")
-                await asyncio.sleep(PAUSE_S if answer else RECONNECT_S)
+                await asyncio.sleep(PAUSE_S if result else RECONNECT_S)
 
     def primary(self) -> Server:
-        found = [server for server in self.servers if server.is_primary]
-        assert found, "There is no primary"
-        return found[0]
+        primaries = [server for server in self.servers if server.is_primary]
+        assert primaries, "There is no primary"
+        return primaries[0]
 
     async def until_replicated(self) -> None:
         async def is_replicated() -> bool:
@@ -196,8 +196,8 @@ class Trial:
 
     async def check_rows(self) -> None:
         acknowledged = {row for server in self.servers for row in server.acknowledged}
-        found = await self.primary().query("SELECT string_agg(value::text, ' ') AS value FROM trial")
-        lost = acknowledged - set(map(int, found.split()))
+        stored_rows = await self.primary().query("SELECT string_agg(value::text, ' ') AS value FROM trial")
+        lost = acknowledged - set(map(int, stored_rows.split()))
         say(f"  {len(acknowledged)} transactions acknowledged, {len(lost)} lost")
         if lost:
             self.violations.add(f"{len(lost)} acknowledged transactions are lost")

@@ -1,4 +1,4 @@
-"""Find PostgreSQL's programs, and run a server."""
+"""Helpers to locate the PostgreSQL binaries and run a server."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ ACCOUNT = {"user": "postgres", "group": "postgres", "extra_groups": []} if os.ge
 
 
 def postgres_directory() -> Path:
-    found = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
-    if found is None:
+    initdb = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
+    if initdb is None:
         raise RunError("PostgreSQL isn't installed. Debian, Ubuntu: apt install postgresql")
-    return Path(found).resolve().parent
+    return Path(initdb).resolve().parent
 
 
 class Postgres:
-    """A new server, with default settings. It stops with ``programs``."""
+    """A new PostgreSQL server with default settings, stopped when ``programs`` closes."""
 
     def __init__(self, programs: Programs) -> None:
         self._programs = programs

@@ -1,4 +1,4 @@
-"""Run other programs beside a cluster, with their files and logs in its directory."""
+"""Helpers to run external programs alongside a cluster, with their files and logs in its directory."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ RUN_DEADLINE_S = 300
 
 
 class Program:
-    """A process in the background. ``options``: of ``subprocess.Popen``."""
+    """A background process. ``options`` are passed to ``subprocess.Popen``."""
 
     def __init__(self, log_path: Path, command: Sequence[str], **options: Any) -> None:
         self.log_path = log_path
@@ -26,7 +26,7 @@ class Program:
             )
 
     def output(self) -> str:
-        """So far. The program must not have failed."""
+        """Return the output so far, and assert that the program hasn't failed."""
         text = self.log_path.read_text(errors="replace")
         assert not self.process.poll(), f"{self.log_path.stem} has failed:\n{text[-2000:]}"
         return text
@@ -36,7 +36,7 @@ class Program:
         self.process.stdin.close()
 
     def kill(self) -> None:
-        """SIGKILL to its process group."""
+        """Send SIGKILL to the process group, and wait for the process to exit."""
         if self.process.poll() is None:
             with suppress(ProcessLookupError):
                 os.killpg(self.process.pid, signal.SIGKILL)
@@ -45,7 +45,7 @@ class Program:
 
 
 class Programs(ExitStack):
-    """Runs programs in ``directory``, and kills them at the end."""
+    """Runs programs in ``directory``, and kills them on exit."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__()
@@ -57,9 +57,9 @@ class Programs(ExitStack):
         return program
 
     def run(self, *command: str, **variables: str) -> str:
-        """Wait until it exits, and return its output. ``variables``: added to the environment."""
+        """Run a command to completion and return its output. ``variables`` are added to the environment."""
         try:
-            done = subprocess.run(
+            result = subprocess.run(
                 command,
                 cwd=self.directory,
                 env=os.environ | variables,
@@ -71,8 +71,8 @@ class Programs(ExitStack):
             )
         except (OSError, subprocess.TimeoutExpired) as error:
             raise RunError(str(error)) from None
-        output = done.stdout + done.stderr
-        assert done.returncode == 0, f"{' '.join(command)}: exit code {done.returncode}\n{output}"
+        output = result.stdout + result.stderr
+        assert result.returncode == 0, f"{' '.join(command)}: exit code {result.returncode}\n{output}"
         return output
 
     def write(self, name: str, text: str) -> None:

@@ -1,10 +1,10 @@
-"""Upgrade the nodes, the workers and the producers of a queue from the last release, while jobs arrive.
+"""Upgrade a queue's nodes, workers and producers from the last release while jobs are being enqueued.
 
-The cluster is secured. Old and new workers and producers run together, on old, mixed and new nodes.
+Authentication is enabled. Old and new workers and producers run together against old, mixed and new nodes.
 Later, the queue is paused.
 
-No job may be lost, become a dead letter, or begin before it is due. Each job's acknowledgement increments a
-counter, which must end at 1. Workers must take no job during the pause.
+No job may be lost, become a dead letter, or start before it is due. Each job's acknowledgement increments a
+counter, whose final value must be 1. Workers must not claim jobs during the pause.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from tools.e2e.clients.queue_program import COUNTERS, DEADLINE_S, DELAY_S, PRIOR
 PREFIX = f"queues/{{{QUEUE}}}/"
 JOBS_PER_STEP = 4
 
-# Delays follow the cluster's clock. After elections, it may differ from the machine's by this much.
+# Delays use cluster time, which may differ from the system clock by this much after elections.
 CLOCK_ERROR_S = 1.0
 
 
 @dataclass(eq=False)
 class Program:
-    """A process of ``queue_program.py``. ``reports`` has what it has printed, and ``log`` its errors."""
+    """A ``queue_program.py`` process. ``reports`` holds its parsed stdout, and ``log`` its stderr."""
 
     name: str
     process: Process
@@ -58,7 +58,7 @@ class Program:
             self.reports.append(json.loads(line))
 
     def check(self) -> None:
-        """Check that it runs, or has exited with 0 after ``stop``."""
+        """Check that the process is running, or has exited with 0 after ``stop``."""
         status = self.process.returncode
         expected = 0 if self.is_stopped else None
         assert status == expected, f"{self.name} has exited with {status}:\n{self.log.read_text()[-2000:]}"
@@ -80,7 +80,7 @@ class QueueUpgrade:
     """The steps of the upgrade. Each raises ``AssertionError`` if a check fails."""
 
     def __init__(self, cluster: Cluster, admin: AsyncClient, token: str, stack: AsyncExitStack) -> None:
-        """``token`` is that of the workers and producers. ``stack`` kills them at its end."""
+        """Use ``token`` for the workers and producers, and kill them when ``stack`` closes."""
         self._cluster = cluster
         self._admin = admin
         self._queue = admin.queue(QUEUE)
@@ -126,8 +126,10 @@ class QueueUpgrade:
         last = (await self._admin.put("pause", "ends")).revision
         await self._queue.resume()
         await self._until_working("resume", *workers)
-        taken = [each for worker in workers for each in worker.reports if first < each["revision"] < last]
-        assert not taken, f"workers have taken jobs during the pause: {taken}"
+        claimed = [
+            report for worker in workers for report in worker.reports if first < report["revision"] < last
+        ]
+        assert not claimed, f"workers have taken jobs during the pause: {claimed}"
 
     async def _start_worker(self, build: Build) -> Program:
         self._workers.append(await self._start(f"worker{len(self._workers)}", build, "work"))
@@ -154,58 +156,60 @@ class QueueUpgrade:
         return program
 
     def _jobs(self) -> dict[str, dict[str, Any]]:
-        """The jobs that were put so far, by id."""
-        return {each["id"]: each for producer in self._producers for each in producer.reports}
+        """Return the jobs enqueued so far, by ID."""
+        return {job["id"]: job for producer in self._producers for job in producer.reports}
 
     async def _until_working(self, step: str, *workers: Program) -> None:
-        """Wait until each of the workers has begun further jobs."""
-        enough = {each: len(each.reports) + JOBS_PER_STEP for each in workers}
-        await self._until(step, lambda: all(len(each.reports) >= enough[each] for each in workers))
+        """Wait until every worker has started ``JOBS_PER_STEP`` more jobs."""
+        targets = {worker: len(worker.reports) + JOBS_PER_STEP for worker in workers}
+        await self._until(step, lambda: all(len(worker.reports) >= targets[worker] for worker in workers))
 
     async def _until_each_kind(self, step: str, *workers: Program) -> None:
-        """Wait until the workers have begun further jobs of each priority, with and without a delay."""
-        earlier = {each: len(each.reports) for each in workers}
+        """Wait until the workers have started new jobs of every priority, with and without a delay."""
+        offsets = {worker: len(worker.reports) for worker in workers}
 
         def has_each_kind() -> bool:
             jobs = self._jobs()
-            ids = {each["id"] for worker in workers for each in worker.reports[earlier[worker] :]}
-            kinds = {(jobs[each]["priority"], jobs[each]["delay_s"]) for each in ids & jobs.keys()}
+            ids = {report["id"] for worker in workers for report in worker.reports[offsets[worker] :]}
+            kinds = {(jobs[job_id]["priority"], jobs[job_id]["delay_s"]) for job_id in ids & jobs.keys()}
             return kinds == set(product(PRIORITIES, (0, DELAY_S)))
 
         await self._until(step, has_each_kind)
 
     async def _until(self, step: str, condition: Callable[[], bool]) -> None:
-        def holds() -> bool:
+        def is_satisfied() -> bool:
             for program in (*self._workers, *self._producers):
                 program.check()
             return condition()
 
-        await self._cluster.until(holds, f"the end of the step {step!r}")
+        await self._cluster.until(is_satisfied, f"the end of the step {step!r}")
         say(f"{time.monotonic() - self._began_s:6.1f} s  {step:40} {len(self._jobs())} jobs")
 
-    async def _until_stats(self, what: str, condition: Callable[[QueueStats], bool]) -> None:
-        async def holds() -> bool:
+    async def _until_stats(self, description: str, condition: Callable[[QueueStats], bool]) -> None:
+        async def is_satisfied() -> bool:
             return condition(await self._queue.stats())
 
-        await self._cluster.until(holds, what)
+        await self._cluster.until(is_satisfied, description)
 
     async def _check_jobs(self) -> None:
         jobs = self._jobs()
         letters = await self._queue.dead_letters()
         assert not letters, f"{len(letters)} jobs have become dead letters, such as {letters[0]}"
         counts = {item.key.removeprefix(COUNTERS): item.text async for item in self._admin.scan(COUNTERS)}
-        wrong = {each: counts.get(each) for each in jobs.keys() | counts.keys() if counts.get(each) != "1"}
+        wrong = {
+            job_id: counts.get(job_id) for job_id in jobs.keys() | counts.keys() if counts.get(job_id) != "1"
+        }
         assert not wrong, f"the writes of these jobs haven't happened once: {wrong}"
         assert counts.keys() == jobs.keys(), "jobs have run that no producer has put"
         for worker in self._workers:
-            for each in worker.reports:
-                early_s = jobs[each["id"]]["due_s"] - each["began_s"]
+            for report in worker.reports:
+                early_s = jobs[report["id"]]["due_s"] - report["began_s"]
                 assert early_s < CLOCK_ERROR_S, f"{worker.name} has begun a job {early_s:.1f} s too early"
-        left = [item.key async for item in self._admin.scan(PREFIX)]
+        leftover_keys = [item.key async for item in self._admin.scan(PREFIX)]
 
-        # A node of 0.2.0 doesn't know these keys, so it leaves them behind.
-        left = [key for key in left if not key.startswith(f"{PREFIX}failures/")]
-        assert not left, f"the empty queue has keys: {left}"
+        # A 0.2.0 node doesn't know about these keys, so it doesn't delete them.
+        leftover_keys = [key for key in leftover_keys if not key.startswith(f"{PREFIX}failures/")]
+        assert not leftover_keys, f"the empty queue has keys: {leftover_keys}"
 
 
 def urls_of(cluster: Cluster) -> str:
@@ -213,8 +217,8 @@ def urls_of(cluster: Cluster) -> str:
 
 
 async def create_user(admin: AsyncClient) -> str:
-    """Returns the token of a user that may only use the queue and the counters."""
-    permissions = [Permission(("read", "write", "watch"), prefix=each) for each in (PREFIX, COUNTERS)]
+    """Create a user that can access only the queue and the counters, and return its token."""
+    permissions = [Permission(("read", "write", "watch"), prefix=prefix) for prefix in (PREFIX, COUNTERS)]
     await admin.roles.set("mailer", permissions)
     await admin.users.set("mailer", roles=["mailer"])
     token = (await admin.tokens.create("mailer")).token

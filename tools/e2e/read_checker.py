@@ -1,7 +1,7 @@
-"""Check that reads at every node are linearizable, while a load writes each of its keys once.
+"""A linearizability checker for reads at every node, under a workload that writes each key once.
 
-A read must see the last write that was acknowledged before the read began. Its revision must also be at least
-that of every read that had ended by then, at any node.
+A read must see the last write acknowledged before it started. Its revision must also be at least that of
+every read that had completed by then, at any node.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class ReadChecker:
                 raise result
 
     async def until_checked(self, count: int) -> None:
-        """Wait until each node has answered ``count`` more reads."""
+        """Wait until each node has served ``count`` more reads."""
         targets = {node: reads + count for node, reads in self.read_counts.items()}
 
         def has_enough_reads() -> bool:
@@ -64,7 +64,7 @@ class ReadChecker:
                 await asyncio.sleep(RETRY_S)
 
     async def _check_read(self, node: Node, connection: Connection) -> bool:
-        """Return False if the node is unavailable."""
+        """Perform and check one read. Return False if the node is unavailable."""
         key, value = next(reversed(self._writes.acknowledged.items()))
         min_revision = self._highest_revision
         response = await connection.request("GET", f"/v1/kv/{key}", DEADLINE_S, {})

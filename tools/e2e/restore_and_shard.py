@@ -1,4 +1,4 @@
-"""Keep an application running while its cluster ages, rolls back, is restored twice, and is sharded.
+"""Keep an application running through history expiry, rollbacks, two restores and sharding.
 
 It uses the soak test's secured cluster behind nginx, and so needs root.
 """
@@ -33,7 +33,7 @@ from tools.e2e.web_servers import find
 # The application's processes, with the kind of work that each reports.
 _APPLICATION = {"cashier": "order", "payer": "payment", "invoicer": "run"}
 
-# The nodes keep 20 seconds of history.
+# The nodes retain 20 seconds of history.
 _NODE_OPTIONS = Periods(minutes=5).node_options
 
 
@@ -41,7 +41,7 @@ class Scenario:
     """The steps of the test. Each raises ``AssertionError`` if a check fails."""
 
     def __init__(self, directory: Path, stack: AsyncExitStack) -> None:
-        """``stack`` stops all processes when it closes."""
+        """Set up the scenario. All processes stop when ``stack`` closes."""
         self._build = Build.of_checkout()
         self._site = site = Site(directory, _NODE_OPTIONS, stack)
         self._cluster = site.cluster
@@ -109,13 +109,13 @@ class Scenario:
         shop = self._shop
         before = {name: shop.latest(name, kind) for name, kind in _APPLICATION.items()}
 
-        async def stalled() -> list[str]:
+        async def find_stalled() -> list[str]:
             names = [name for name, kind in _APPLICATION.items() if shop.latest(name, kind) == before[name]]
             if shop.latest("cashier", "order").get("price") != price:
                 names.append(f"the price {price}")
             return names
 
-        await shop.until_none(stalled, "these don't work")
+        await shop.until_none(find_stalled, "these don't work")
 
     async def _set_price(self, price: int) -> None:
         await self._admin.put(PRICE, str(price))
@@ -126,7 +126,7 @@ class Scenario:
         setting = await self._admin.get(PRICE)
         assert setting is not None
 
-        async def retaining() -> list[str]:
+        async def find_retaining_nodes() -> list[str]:
             names = []
             for node in self._cluster.nodes:
                 status = await self._cluster.running_status(node)
@@ -134,7 +134,7 @@ class Scenario:
                     names.append(node.name)
             return names
 
-        await self._shop.until_none(retaining, "these nodes still retain the setting's revision")
+        await self._shop.until_none(find_retaining_nodes, "these nodes still retain the setting's revision")
 
     async def _roll_back_mistake(self, price: int) -> None:
         self._say("overwrite the setting, and roll it back")
@@ -190,21 +190,24 @@ class Scenario:
         await self._until_working(price)
 
     async def _move_application_shards(self) -> None:
-        """The application must have restarted, because leases from before sharding pin their shards."""
+        """Rebalance, and move the application's shards to the second group.
+
+        Restart the application first, because leases granted before sharding pin their shards.
+        """
         self._say("rebalance, and move the application's shards to the second group")
         await self._raftkv("shards", "rebalance")
         for key in (PRICE, NAME):
             await self._raftkv("shards", "move", str(shard_of_key(key.encode())), "g2")
 
     async def _check_results(self) -> None:
-        async def unfinished() -> list[str]:
+        async def find_unfinished_jobs() -> list[str]:
             stats = await self._admin.queue(NAME).stats()
             return [str(stats)] if stats.waiting + stats.delayed + stats.running + stats.dead else []
 
         self._say("stop the application, and check its data")
         await self._shop.stop("cashier")
         await self._shop.stop("invoicer")
-        await self._shop.until_none(unfinished, "jobs remain")
+        await self._shop.until_none(find_unfinished_jobs, "jobs remain")
         await self._shop.stop("payer")
 
         totals = {item.key: item.text async for item in self._admin.scan(f"{NAME}/")}
@@ -221,7 +224,7 @@ class Scenario:
 
 
 async def run(directory: Path) -> None:
-    # SIGTERM cleans up as Ctrl-C does, so that no process and no mount is left.
+    # Handle SIGTERM like Ctrl-C, so that no processes or mounts are leaked.
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, signal.raise_signal, signal.SIGINT)
     async with AsyncExitStack() as stack:
         await Scenario(directory, stack).run()

@@ -1,9 +1,9 @@
-"""Restart every node in turn (SIGTERM) while clients write through all of them.
+"""Restart the nodes one at a time (SIGTERM) while clients write through all of them.
 
-No request may fail, every acknowledged write must exist exactly once, and writes should hardly pause: the
-goal is less than 50 ms between two acknowledgements of any client. A restart takes from the signal until the
-node has caught up. Gaps are measured separately while the node stops (leadership transfer) and while it
-starts, and for comparison over the same time after the restart.
+No request may fail, every acknowledged write must exist exactly once, and writes should barely stall: the
+goal is less than 50 ms between consecutive acknowledgements across all clients. A restart lasts from the
+signal until the node has caught up. Gaps are measured separately during shutdown (leadership transfer),
+during startup, and over an equally long baseline period after the restart.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ PREFIX = "rolling/"
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """Times are from ``time.perf_counter``."""
+    """The timing and exit code of one restart. Timestamps are from ``time.perf_counter``."""
 
     name: str
     was_leader: bool
@@ -40,13 +40,13 @@ class Restart:
 
     @property
     def reference_until_s(self) -> float:
-        """The end of an equally long time without a restart."""
+        """The end of the baseline period, which follows the restart and is equally long."""
         return self.caught_up_s + (self.caught_up_s - self.signaled_s)
 
 
 @dataclass(frozen=True, slots=True)
 class Gaps:
-    """Longest gaps in ms: while a node stops, while it starts, and afterwards for comparison."""
+    """The longest gaps between acknowledgements, in ms, during shutdown, startup and the baseline period."""
 
     stop: float
     start: float
@@ -70,29 +70,32 @@ async def restart(cluster: Cluster, node: Node) -> Restart:
 
 
 def longest_gap_ms(acked_at: Sequence[float], from_s: float, until_s: float) -> float:
-    """The longest time without an acknowledgement that overlaps the span. ``acked_at`` is sorted."""
+    """Return the longest acknowledgement gap that overlaps the interval. ``acked_at`` must be sorted."""
     pairs = itertools.pairwise(acked_at)
     gaps = (after - before for before, after in pairs if after >= from_s and before <= until_s)
     return max(gaps, default=0.0) * 1e3
 
 
 def report(restarts: Sequence[Restart], gaps: Sequence[Gaps]) -> None:
-    for each, gap in zip(restarts, gaps, strict=True):
+    for record, gap in zip(restarts, gaps, strict=True):
         say(
-            f"restarted {each.name} ({'leader' if each.was_leader else 'follower':8})  longest gap"
+            f"restarted {record.name} ({'leader' if record.was_leader else 'follower':8})  longest gap"
             f" {gap.stop:6.1f} ms at the stop, {gap.start:6.1f} ms at the start,"
             f" {gap.reference:6.1f} ms after it"
-            f"  exited after {each.exited_s - each.signaled_s:5.2f} s, caught up after"
-            f" {each.caught_up_s - each.signaled_s:5.2f} s"
+            f"  exited after {record.exited_s - record.signaled_s:5.2f} s, caught up after"
+            f" {record.caught_up_s - record.signaled_s:5.2f} s"
         )
     say("\nLongest gaps, median and worst:")
-    for what, was_leader in (("leader", True), ("follower", False)):
-        own = [gap for each, gap in zip(restarts, gaps, strict=True) if each.was_leader is was_leader]
-        if own:
+    for role, was_leader in (("leader", True), ("follower", False)):
+        role_gaps = [
+            gap for record, gap in zip(restarts, gaps, strict=True) if record.was_leader is was_leader
+        ]
+        if role_gaps:
             say(
-                f"{what:8} restarted {len(own):3} times: {median_and_worst([gap.longest for gap in own])}"
-                f" (stop: {median_and_worst([gap.stop for gap in own])},"
-                f" start: {median_and_worst([gap.start for gap in own])})"
+                f"{role:8} restarted {len(role_gaps):3} times:"
+                f" {median_and_worst([gap.longest for gap in role_gaps])}"
+                f" (stop: {median_and_worst([gap.stop for gap in role_gaps])},"
+                f" start: {median_and_worst([gap.start for gap in role_gaps])})"
             )
     worst = max(gap.longest for gap in gaps)
     say(f"without a restart: {median_and_worst([gap.reference for gap in gaps])}")
@@ -115,18 +118,20 @@ async def run(options: argparse.Namespace) -> int:
                     await asyncio.sleep(restarts[-1].reference_until_s - time.perf_counter())
         violations = [f"{key} failed: {error}" for key, error in list(writes.failures.items())[:5]]
         for node in cluster.nodes:
-            found = writes.violations(await cluster.items(node, PREFIX))
-            violations += [f"{node.name}: {each}" for each in found]
-        violations += [f"{each.name} exited with {each.exit_code}" for each in restarts if each.exit_code]
+            node_violations = writes.violations(await cluster.items(node, PREFIX))
+            violations += [f"{node.name}: {violation}" for violation in node_violations]
+        violations += [
+            f"{record.name} exited with {record.exit_code}" for record in restarts if record.exit_code
+        ]
         cluster.keep_data = bool(violations)
     acked_at = sorted(ack.acked_at for ack in load.acks)
     gaps = [
         Gaps(
-            longest_gap_ms(acked_at, each.signaled_s, each.exited_s),
-            longest_gap_ms(acked_at, each.exited_s, each.caught_up_s),
-            longest_gap_ms(acked_at, each.caught_up_s, each.reference_until_s),
+            longest_gap_ms(acked_at, record.signaled_s, record.exited_s),
+            longest_gap_ms(acked_at, record.exited_s, record.caught_up_s),
+            longest_gap_ms(acked_at, record.caught_up_s, record.reference_until_s),
         )
-        for each in restarts
+        for record in restarts
     ]
     report(restarts, gaps)
     say(
@@ -140,7 +145,7 @@ async def run(options: argparse.Namespace) -> int:
 def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser("e2e rolling-restart", "Restart every node in turn under load. No request may fail.")
     parser.add_argument("--rounds", type=int, default=5, help="restarts of each node")
-    parser.add_argument("--writers", type=int, default=8, help="connections that write")
+    parser.add_argument("--writers", type=int, default=8, help="number of writer connections")
     return asyncio.run(run(parser.parse_args(arguments)))
 
 

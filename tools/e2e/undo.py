@@ -1,5 +1,6 @@
-"""Delete many keys, write very often to another key, restart all nodes, and replace one. A single
-``raftkv rollback`` through the new node must bring back every byte.
+"""Delete many keys, overwrite another key many times, restart all nodes, and replace one.
+
+A single ``raftkv rollback`` through the new node must then restore every byte.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def original(number: int) -> Put:
 
 
 async def make_the_mistake(client: AsyncClient, keys: int, writes: int) -> str:
-    """Returns the time before it."""
+    """Create and delete the keys, then overwrite ``BUSY_KEY``. Return a timestamp before the deletion."""
     for numbers in batches(keys):
         await client.batch(map(original, numbers))
     before = (await client.history.versions(original(keys - 1).key)).versions[0].time
@@ -67,10 +68,12 @@ async def run(options: argparse.Namespace) -> int:
             violations.append(f"the rollback exited with {process.returncode}")
         say(f"The rollback took {time.perf_counter() - started:.1f} s")
         async with AsyncClient(node.url, timeout=DEADLINE_S, learn=False) as client:
-            found = [Put(each.key, each.value, each.content_type) async for each in client.scan(PREFIX)]
+            restored = [Put(item.key, item.value, item.content_type) async for item in client.scan(PREFIX)]
             busy = await client.get(BUSY_KEY)
-        if found != list(map(original, range(options.keys))):
-            violations.append(f"the {len(found):,} keys differ from the {options.keys:,} that were deleted")
+        if restored != list(map(original, range(options.keys))):
+            violations.append(
+                f"the {len(restored):,} keys differ from the {options.keys:,} that were deleted"
+            )
         if busy is None or busy.text != str(options.writes - 1):
             violations.append("the other key has lost its last value")
         cluster.keep_data = bool(violations)

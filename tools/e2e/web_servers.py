@@ -1,14 +1,14 @@
 """Run a Django site under uWSGI and gunicorn, behind nginx and Traefik, and kill the leader.
 
-Both servers load the site before they fork their workers. One proxy stands before the servers, and also
-between the workers and the nodes. There are three of them:
+Both servers load the site before they fork their workers. One proxy sits both in front of the servers and
+between the workers and the nodes. Three proxies are tested:
 
-- nginx with only the settings without which it wouldn't start. It tidies paths, and passes on no upgrade.
-- nginx with ``examples/nginx.conf``. It offers the nodes under a path, and passes on the upgrade.
-- Traefik with only the necessary settings. It tidies paths, and passes on the upgrade.
+- nginx with a minimal configuration. It normalizes paths and doesn't forward WebSocket upgrades.
+- nginx with ``examples/nginx.conf``. It serves the nodes under a path prefix and forwards upgrades.
+- Traefik with a minimal configuration. It normalizes paths and forwards upgrades.
 
-The nodes' metrics must show that the calls use WebSockets wherever the upgrade is passed on, and only there.
-A further check lets nginx close idle sockets.
+The nodes' metrics must show that calls use WebSockets if and only if the proxy forwards upgrades. A separate
+check lets nginx close idle sockets.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ WSGI_PROGRAM = Path(__file__).parent / "clients/wsgi_program.py"
 DEADLINE_S = 120
 WORKERS = 3
 
-# Each server must answer this many reports, and as many reads, in each phase.
+# The number of reports, and of reads, that each server must serve per phase.
 STEP = 12
 
 SERVERS = {
@@ -51,11 +51,11 @@ SERVERS = {
     "gunicorn": "gunicorn --bind {address} --workers {workers} --preload --timeout 0 wsgi_program",
 }
 
-# A proxy turns each of these keys into the next one, which must stay as it is.
+# Maps each key to the key that a proxy's path normalization would turn it into, which must stay unchanged.
 TWINS = {"/data/db": "data/db", "data/https://host": "data/https:/host", "data/a/../b": "data/b"}
 KEYS = [*TWINS, *TWINS.values()]
 
-# The addresses of the servers behind each port of a proxy.
+# Upstream server addresses by proxy port.
 Upstreams = Mapping[int, Sequence[str]]
 
 
@@ -72,21 +72,21 @@ def start_example_nginx(programs: Programs, sites: Upstreams, store: Upstreams) 
 
 
 def example_server(store: Upstreams) -> str:
-    """Return ``examples/nginx.conf``, in which only the addresses are replaced."""
+    """Return ``examples/nginx.conf`` with only the addresses replaced."""
     ((port, nodes),) = store.items()
     addresses = dict(zip(("8001", "8002", "8003"), nodes, strict=True)) | {"8080": f"{HOST}:{port}"}
     return re.sub(
-        r"127\.0\.0\.1:(\d+)", lambda found: addresses.get(found[1], found[0]), NGINX_EXAMPLE.read_text()
+        r"127\.0\.0\.1:(\d+)", lambda match: addresses.get(match[1], match[0]), NGINX_EXAMPLE.read_text()
     )
 
 
 def plain_servers(upstreams: Upstreams) -> str:
     lines = []
     for port, addresses in upstreams.items():
-        servers = " ".join(f"server {each};" for each in addresses)
+        servers = " ".join(f"server {address};" for address in addresses)
         lines.append(f"upstream port{port} {{ {servers} }}")
 
-        # Django and the nodes both check the name of the host.
+        # Both Django and the nodes validate the Host header.
         location = f"proxy_pass http://port{port}/; proxy_set_header Host $http_host;"
         lines.append(f"server {{ listen {HOST}:{port}; location / {{ {location} }} }}")
     return "\n".join(lines)
@@ -106,13 +106,15 @@ def start_traefik(programs: Programs, sites: Upstreams, store: Upstreams) -> Non
         name = f"port{port}"
         options.append(f"--entrypoints.{name}.address={HOST}:{port}")
         routers[name] = {"entryPoints": [name], "rule": "PathPrefix(`/`)", "service": name}
-        services[name] = {"loadBalancer": {"servers": [{"url": f"http://{each}"} for each in addresses]}}
+        services[name] = {
+            "loadBalancer": {"servers": [{"url": f"http://{address}"} for address in addresses]}
+        }
     programs.write("routes.yml", json.dumps({"http": {"routers": routers, "services": services}}))
     programs.start("traefik", find("traefik"), *options)
 
 
 class Proxy(NamedTuple):
-    """``start`` gets the upstreams of the sites, and that of the store. ``prefix`` is the store's path."""
+    """A proxy under test. ``start`` takes the site and store upstreams; ``prefix`` is the store's path."""
 
     name: str
     program: str
@@ -130,14 +132,14 @@ PROXIES = (
 
 
 def find(program: str) -> str:
-    if (found := shutil.which(program, path=PATH)) is None:
+    if (path := shutil.which(program, path=PATH)) is None:
         raise RunError(f"{program} isn't on PATH")
-    return found
+    return path
 
 
 def write_site(programs: Programs, old_client: str | None) -> None:
-    """Write the site, with time limits that a busy machine can't exceed."""
-    # Otherwise the client would learn the members, and go around the proxy.
+    """Write the site's files, with timeouts long enough for a busy machine."""
+    # Otherwise the client would discover the members and bypass the proxy.
     text, replaced = re.subn(r"raftkv\.Client\(", "raftkv.Client(learn=False, ", patient(DJANGO_APP))
     assert replaced == 1, "the site doesn't create one client"
     programs.write(DJANGO_APP.name, text)
@@ -148,7 +150,7 @@ def write_site(programs: Programs, old_client: str | None) -> None:
 
 
 class Visitors:
-    """Requests the pages of one server without a pause, and checks each response."""
+    """Continuously requests one server's pages, and checks each response."""
 
     def __init__(self, name: str, session: aiohttp.ClientSession, url: str) -> None:
         self.name = name
@@ -158,17 +160,17 @@ class Visitors:
         self.numbers: list[int] = []
         self.reads = 0
 
-        # This is the latest greeting that each worker has shown, by its process id.
+        # The latest greeting that each worker has served, by PID.
         self.greetings: dict[str, int] = {}
 
     def start(self, tasks: asyncio.TaskGroup) -> None:
-        # With a report for each worker, no worker can answer all other requests.
+        # One concurrent report per worker prevents a single worker from serving all the other requests.
         for visit in (*[self._report] * WORKERS, self._home, self._read, self._read, self._change):
             tasks.create_task(visit())
 
     async def _ask(self, method: str, path: str, **query: str) -> tuple[Any, str]:
-        limit = aiohttp.ClientTimeout(total=DEADLINE_S)
-        async with self._session.request(method, self._url + path, params=query, timeout=limit) as response:
+        timeout = aiohttp.ClientTimeout(total=DEADLINE_S)
+        async with self._session.request(method, self._url + path, params=query, timeout=timeout) as response:
             text = await response.text()
             assert response.status == 200, f"{self.name}: {path} {query} gives {response.status} {text[:200]}"
             return json.loads(text), response.headers["Worker"]
@@ -195,7 +197,7 @@ class Visitors:
             self.reads += 1
 
     async def _change(self) -> None:
-        """Write and delete a key of this server, which a proxy would turn into one that others read."""
+        """Write and delete a per-server key that path normalization would turn into a shared key."""
         key = f"data/{self.name}/../b"
         values = map(str, count())
         while not self.is_stopping:
@@ -221,7 +223,7 @@ def upstream_of(cluster: Cluster, port: int) -> Upstreams:
 
 
 async def metric(cluster: Cluster, name: str, **labels: str) -> float:
-    """Return the sum of a metric over the nodes that run."""
+    """Return the sum of a metric over the running nodes."""
     pages = [await cluster.request("GET", node, "/metrics") for node in cluster.nodes if node.alive]
     return sum(metric_in(page.raw.decode(), name, **labels) for page in pages)
 
@@ -249,21 +251,21 @@ async def start_sites(cluster: Cluster, programs: Programs, proxy: Proxy) -> lis
 async def run_phase(client: AsyncClient, sites: Sequence[Visitors], greeting: int) -> None:
     """Change the greeting. Wait until all workers show it, and until each server has done more work."""
 
-    def is_done(site: Visitors) -> Callable[[], bool]:
+    def make_condition(site: Visitors) -> Callable[[], bool]:
         reports = len(site.numbers) + STEP
         reads = site.reads + STEP
-        shown = [greeting] * WORKERS
+        expected = [greeting] * WORKERS
         return lambda: (
-            list(site.greetings.values()) == shown and len(site.numbers) >= reports and site.reads >= reads
+            list(site.greetings.values()) == expected and len(site.numbers) >= reports and site.reads >= reads
         )
 
     await client.put("config/greeting", str(greeting))
-    for site, condition in [(each, is_done(each)) for each in sites]:
+    for site, condition in [(site, make_condition(site)) for site in sites]:
         await until(condition, f"{site.name} goes on, and its workers show greeting {greeting}", DEADLINE_S)
 
 
 async def check_carrier(cluster: Cluster, proxy: Proxy) -> None:
-    """Check how the workers, which are busy now, send their calls."""
+    """Check that the workers, which must be under load, use WebSockets only if the proxy allows them."""
     before = await metric(cluster, CALLS)
 
     async def use_sockets() -> bool:
@@ -276,9 +278,12 @@ async def check_carrier(cluster: Cluster, proxy: Proxy) -> None:
 
 
 async def check(cluster: Cluster, programs: Programs, proxy: Proxy, *, has_sockets: bool) -> int:
-    """Return the number of reports. ``has_sockets`` says that the site's client tries to use WebSockets."""
+    """Test the sites behind ``proxy`` across a leader failover, and return the number of reports.
 
-    async def was_refused() -> bool:
+    ``has_sockets`` is whether the site's client tries to use WebSockets.
+    """
+
+    async def was_upgrade_rejected() -> bool:
         return await metric(cluster, "raftkv_request_seconds_count", route="/v1/socket") > 0
 
     urls = [node.url for node in cluster.nodes]
@@ -293,7 +298,7 @@ async def check(cluster: Cluster, programs: Programs, proxy: Proxy, *, has_socke
                     site.start(tasks)
                 await run_phase(client, sites, 1)
                 if has_sockets and not proxy.passes_upgrade:
-                    await until(was_refused, "a worker tries to open a WebSocket", DEADLINE_S)
+                    await until(was_upgrade_rejected, "a worker tries to open a WebSocket", DEADLINE_S)
                 if has_sockets:
                     await check_carrier(cluster, proxy)
                 (await cluster.leader()).kill()
@@ -307,9 +312,9 @@ async def check(cluster: Cluster, programs: Programs, proxy: Proxy, *, has_socke
 
         numbers = sorted(number for site in sites for number in site.numbers)
         assert numbers == list(range(1, len(numbers) + 1)), f"the reports have the numbers {numbers}"
-        found = {item.key: item.text for item in (await client.page()).items}
-        wanted = {key: key for key in KEYS} | {"config/greeting": "2", "reports/count": str(len(numbers))}
-        assert found == wanted, f"after {len(numbers)} reports, the store has {found}"
+        actual = {item.key: item.text for item in (await client.page()).items}
+        expected = {key: key for key in KEYS} | {"config/greeting": "2", "reports/count": str(len(numbers))}
+        assert actual == expected, f"after {len(numbers)} reports, the store has {actual}"
     return len(numbers)
 
 
@@ -323,7 +328,7 @@ async def check_idle_sockets(cluster: Cluster, programs: Programs) -> None:
     async def are_closed() -> bool:
         return await metric(cluster, SOCKETS) == 0
 
-    async def use(key: str, call: Callable[..., Awaitable[Any]]) -> None:
+    async def check_client(key: str, call: Callable[..., Awaitable[Any]]) -> None:
         counts = count(1)
 
         async def increment() -> None:
@@ -345,13 +350,13 @@ async def check_idle_sockets(cluster: Cluster, programs: Programs) -> None:
         await until(uses_a_socket, f"{key} uses a WebSocket again", DEADLINE_S)
 
     async with AsyncClient(url, learn=False, timeout=DEADLINE_S) as client:
-        await use("AsyncClient", lambda method, key: getattr(client, method)(key))
+        await check_client("AsyncClient", lambda method, key: getattr(client, method)(key))
     with Client(url, learn=False, timeout=DEADLINE_S) as blocking:
-        await use("Client", lambda method, key: asyncio.to_thread(getattr(blocking, method), key))
+        await check_client("Client", lambda method, key: asyncio.to_thread(getattr(blocking, method), key))
 
 
 async def run(options: argparse.Namespace) -> None:
-    proxies = [each for each in PROXIES if options.only in (None, each.program)]
+    proxies = [proxy for proxy in PROXIES if options.only in (None, proxy.program)]
     for proxy in proxies:
         async with running_cluster(options.directory) as cluster:
             with Programs(cluster.directory) as programs:
@@ -367,8 +372,8 @@ async def run(options: argparse.Namespace) -> None:
 
 def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser("e2e web-servers", "Run a Django site behind proxies, and kill the leader.")
-    parser.add_argument("--only", choices=("nginx", "traefik"), help="try only this program")
-    parser.add_argument("--client", metavar="COMMIT", help="let the site use the client of this commit")
+    parser.add_argument("--only", choices=("nginx", "traefik"), help="test only this proxy")
+    parser.add_argument("--client", metavar="COMMIT", help="run the site with the client from this commit")
     asyncio.run(run(parser.parse_args(arguments)))
     return finish("web-servers", [])
 

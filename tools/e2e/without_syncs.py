@@ -1,6 +1,7 @@
-"""Run a node that doesn't sync its log and snapshots: ``python -m tools.e2e.without_syncs serve ...``.
+"""Run a node that doesn't fsync its log or snapshots: ``python -m tools.e2e.without_syncs serve ...``.
 
-It survives kill -9, but loses writes in a power cut. That makes it the control of ``crash-all --power-cut``.
+It survives kill -9 but loses writes in a power cut, so it is the negative control for
+``crash-all --power-cut``.
 """
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
-"""Mutants: safeguards taken out one at a time, which the simulator has to notice
-(``docs/internals/mutants.md``).
+"""Mutation tests: each mutant disables one safeguard, and the simulator must detect it.
+
+See ``docs/internals/mutants.md``.
 """

@@ -1,4 +1,4 @@
-"""Mutants of calls that share a WebSocket, for ``table.py``. Shared clients notice them."""
+"""Mutants of WebSocket call multiplexing, for ``table.py``. The shared-client scenario detects them."""
 
 from __future__ import annotations
 
@@ -29,19 +29,21 @@ def _key_left_out() -> Patch:
     original = AsyncWebSocketPool.send
 
     def send(self: AsyncWebSocketPool, request: Request, target: str, headers: Mapping[str, str]) -> object:
-        kept = {name: value for name, value in headers.items() if name != IDEMPOTENCY_KEY_HEADER}
-        return original(self, request, target, kept)
+        other_headers = {name: value for name, value in headers.items() if name != IDEMPOTENCY_KEY_HEADER}
+        return original(self, request, target, other_headers)
 
     return AsyncWebSocketPool, "send", send
 
 
 def _answers_mixed_up() -> Patch:
-    """Two reads whose answers share a message get each other's, so no answer looks wrong by itself."""
+    """Swap two read responses in the same message, so that each looks valid in isolation."""
     original = WebSocketCallHandler._flush_responses
 
     async def send(self: WebSocketCallHandler) -> None:
         reads = [
-            each for each in self._unsent_responses if "etag" in each.headers and b'"value"' in each.body[:99]
+            response
+            for response in self._unsent_responses
+            if "etag" in response.headers and b'"value"' in response.body[:99]
         ]
         if len(reads) > 1:
             reads[0].number, reads[1].number = reads[1].number, reads[0].number
@@ -58,7 +60,7 @@ def _never_left() -> Patch:
     )
 
 
-# -- a socket gives no more rights than a request ------------------------------------------------------------
+# -- a WebSocket call has no more permissions than a REST request --------------------------------------------
 
 
 def _credentials_checked_once() -> Patch:
@@ -67,12 +69,12 @@ def _credentials_checked_once() -> Patch:
     async def admit(self: Any, credentials: Any, connection: Any, *rest: Any, **options: Any) -> Any:
         if connection.is_websocket and hasattr(connection, "record_and_check_identity"):
             return connection.record_and_check_identity
-        found = await original(self, credentials, connection, *rest, **options)
-        if isinstance(found, AuthorizedDatabase):
+        database = await original(self, credentials, connection, *rest, **options)
+        if isinstance(database, AuthorizedDatabase):
             connection.record_and_check_identity = AuthorizedDatabase(
-                self._database, replace(found.session, _are_credentials_valid=lambda: True)
+                self._database, replace(database.session, _are_credentials_valid=lambda: True)
             )
-        return found
+        return database
 
     return AdmissionController, "admit", admit
 
@@ -83,17 +85,17 @@ def _permissions_skipped() -> Patch:
     async def admit(
         self: AdmissionController, credentials: Any, connection: Any, *rest: Any, **options: Any
     ) -> Any:
-        found = await original(self, credentials, connection, *rest, **options)
-        return self._database if connection.is_websocket else found
+        database = await original(self, credentials, connection, *rest, **options)
+        return self._database if connection.is_websocket else database
 
     return AdmissionController, "admit", admit
 
 
 def _no_overflow_to_rest() -> Patch:
-    """A call waits for room on a full socket, instead of using REST."""
+    """Make a call wait for capacity on a full socket instead of falling back to REST."""
     original = loop_websockets._AsyncWebSocket.enqueue_call
 
-    def add(self: Any, request: Request, target: str, headers: Mapping[str, str]) -> object:
+    def enqueue_call(self: Any, request: Request, target: str, headers: Mapping[str, str]) -> object:
         waiting = loop_websockets._AsyncWebSocketCall(
             self, CallRequest(0, "GET", target, {}, b""), is_long_poll=request.is_long_poll
         )
@@ -110,7 +112,7 @@ def _no_overflow_to_rest() -> Patch:
         self.loop.call_later(WAIT_RESOLUTION_S, check)
         return waiting
 
-    return loop_websockets._AsyncWebSocket, "enqueue_call", add
+    return loop_websockets._AsyncWebSocket, "enqueue_call", enqueue_call
 
 
 _PATCHES: dict[str, tuple[Patch, ...]] = {

@@ -1,7 +1,7 @@
 """A simulated cluster that follows a script instead of random faults and clients. See ``scenarios.py``.
 
-The simulator's checks are usually off: they know neither restored clusters nor limits that random runs never
-reach. A script judges the nodes by what clients and operators see.
+The simulator's invariant checks are off by default, because they model neither restored clusters nor limits
+that random runs never reach. A script instead checks the behavior that clients and operators observe.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ from raftkv.state_machine.commands.results import PutResult
 T = TypeVar("T")
 
 Request = Callable[[NodeDatabase, float], Awaitable[T]]
-"""Called with the deadline."""
+"""A request to a node, called with its database and the deadline."""
 
 Script = Callable[["ScriptedCluster"], None]
 Scenario = Callable[[int], SimulationReport]
-"""Plays a script with a seed."""
+"""Runs a script with the given seed."""
 
-PLAN = SimulationPlan(bootstrap_window_ms=1.0)  # the nodes create the cluster themselves
+PLAN = SimulationPlan(bootstrap_window_ms=1.0)  # the nodes bootstrap the cluster themselves
 
 
 def scenario(**changes: Any) -> Callable[[Script], Scenario]:
-    """Decorate a script. ``changes``: of ``PLAN``."""
+    """Return a decorator that turns a script into a scenario. ``changes`` override fields of ``PLAN``."""
     return lambda script: lambda seed: run_and_report(ScriptedCluster(seed, replace(PLAN, **changes), script))
 
 
 def checked_scenario(**changes: Any) -> Callable[[Script], Scenario]:
-    """Like ``scenario``, with the simulator's checks. Seeds take turns with Raft, Paxos, and both."""
+    """Decorate like ``scenario``, with invariant checks on. The seed selects Raft, Paxos or a mix."""
 
     def play(script: Script, seed: int) -> SimulationReport:
         consensus = ("raft", "paxos", "mixed")[seed % 3]
@@ -50,7 +50,7 @@ def checked_scenario(**changes: Any) -> Callable[[Script], Scenario]:
 
 
 def bootstrap_scenario(script: Script) -> Scenario:
-    """Decorate a script that starts the nodes itself, from empty disks. The simulator's checks are on."""
+    """Decorate a script that starts the nodes itself, from empty disks. Invariant checks are on."""
     return lambda seed: run_and_report(_UnstartedCluster(seed, PLAN, script))
 
 
@@ -84,11 +84,11 @@ class ScriptedCluster(Simulation):
 
     @property
     def leader(self) -> SimServer:
-        return next(each for each in self.nodes if each.is_leader)
+        return next(server for server in self.nodes if server.is_leader)
 
     @property
     def follower(self) -> SimServer:
-        return next(each for each in self.nodes if not each.is_leader)
+        return next(server for server in self.nodes if not server.is_leader)
 
     def wait(self, duration_ms: float) -> None:
         self.world.run(self.world.now_ms + duration_ms)
@@ -114,7 +114,7 @@ class ScriptedCluster(Simulation):
         return response.result()
 
     def put(self, server: SimServer, value: bytes, idempotency_key: str | None = None) -> int:
-        """Write the key ``k``. Returns the revision."""
+        """Write the key ``k`` and return the revision."""
         command = Put(b"k", value)
         written: PutResult = self.call(
             server,

@@ -1,4 +1,4 @@
-"""Mutants of writes that all members confirm, and their scenarios, for ``table.py``."""
+"""Mutants and scenarios for writes confirmed by all members, for ``table.py``."""
 
 from __future__ import annotations
 
@@ -20,35 +20,35 @@ _MINUTE_MS = 60_000.0
 
 
 def _unconfirmed(cluster: ScriptedCluster, server: SimServer) -> list[NodeId]:
-    return cluster.call(server, lambda db, until: db.node_interface.wait_for_members_to_apply(until))
+    return cluster.call(server, lambda db, deadline: db.node_interface.wait_for_members_to_apply(deadline))
 
 
 @checked_scenario()
 def member_misses_the_commit(cluster: ScriptedCluster) -> None:
-    """A follower stores an entry, but doesn't learn that it is committed. So it hasn't applied it."""
+    """Check that a follower doesn't confirm an entry that it has stored but doesn't know is committed."""
     cluster.wait(SETTLE_MS)
     leader = cluster.leader
-    asking, behind = [each for each in cluster.nodes if each is not leader]
-    assert behind.replica is not None
-    log = behind.replica.node.log
+    requester, lagging = [server for server in cluster.nodes if server is not leader]
+    assert lagging.replica is not None
+    log = lagging.replica.node.log
     last_index = log.last_index
     leader.fsync_gate.hang()
-    asking.fsync_gate.hang()
+    requester.fsync_gate.hang()
     leader.put(b"k", b"new", 5_000)
     cluster.wait(20)
-    assert log.last_index > last_index, f"{behind.name} doesn't get the entry"
-    cluster.network.cut_links([(leader.name, behind.name)])
+    assert log.last_index > last_index, f"{lagging.name} doesn't get the entry"
+    cluster.network.cut_links([(leader.name, lagging.name)])
     leader.fsync_gate.resume()
-    asking.fsync_gate.resume()
-    cluster.wait_until(lambda: asking.machine.store.get(b"k") is not None, "the entry isn't committed")
-    assert _unconfirmed(cluster, asking) == [behind.name], f"{behind.name} confirms what it can't read"
+    requester.fsync_gate.resume()
+    cluster.wait_until(lambda: requester.machine.store.get(b"k") is not None, "the entry isn't committed")
+    assert _unconfirmed(cluster, requester) == [lagging.name], f"{lagging.name} confirms what it can't read"
     cluster.network.heal_all()
-    assert not _unconfirmed(cluster, asking)
+    assert not _unconfirmed(cluster, requester)
 
 
 @checked_scenario()
 def member_has_a_hung_disk(cluster: ScriptedCluster) -> None:
-    """A follower applies an entry that isn't on its disk. It would forget the entry in a power cut."""
+    """Check that a follower doesn't confirm an applied entry that a power cut could still lose."""
     cluster.wait(SETTLE_MS)
     leader = cluster.leader
     follower = cluster.follower
@@ -64,7 +64,7 @@ def member_has_a_hung_disk(cluster: ScriptedCluster) -> None:
 
 @checked_scenario()
 def old_heartbeat_after_a_restart(cluster: ScriptedCluster) -> None:
-    """A follower confirms a write and restarts. The first message that it gets is older than the write."""
+    """Restart a follower after it confirms a write, then deliver a heartbeat that predates the write."""
     cluster.wait(SETTLE_MS)
     leader = cluster.leader
     follower = cluster.follower
@@ -91,7 +91,9 @@ def _serves_stale_reads(cluster: ScriptedCluster, server: SimServer, max_stalene
     consistency = Consistency("stale", max_staleness_ms=max_staleness_ms)
     store = server.machine.store
     try:
-        cluster.call(server, lambda db, until: wait_until_fresh(db.node_interface, store, consistency, until))
+        cluster.call(
+            server, lambda db, deadline: wait_until_fresh(db.node_interface, store, consistency, deadline)
+        )
     except RaftkvError:
         return False
     return True
@@ -99,7 +101,7 @@ def _serves_stale_reads(cluster: ScriptedCluster, server: SimServer, max_stalene
 
 @checked_scenario()
 def member_is_removed_and_added_again(cluster: ScriptedCluster) -> None:
-    """All members confirm a write while a follower is removed. It is added again before its process ends."""
+    """Confirm a write while a follower is removed, then re-add the follower before its process exits."""
     cluster.wait(SETTLE_MS)
     leader = cluster.leader
     follower = cluster.follower
@@ -107,7 +109,8 @@ def member_is_removed_and_added_again(cluster: ScriptedCluster) -> None:
 
     def change_members(change: MembershipChange) -> None:
         cluster.call(
-            leader, lambda db, until: db.node_interface.change_members(change, force=False, deadline=until)
+            leader,
+            lambda db, deadline: db.node_interface.change_members(change, force=False, deadline=deadline),
         )
 
     assert _serves_stale_reads(cluster, follower, _MINUTE_MS)

@@ -1,4 +1,4 @@
-"""Mutants of what commands may cost, and of the idempotency keys that clients add, for ``table.py``."""
+"""Mutants of command work budgets and client-generated idempotency keys, for ``table.py``."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ def _done_in_part() -> Patch:
 def _own_limit() -> Patch:
     original = KvMachine._advance_time_and_expire_leases
 
-    def pass_time(self: KvMachine, time_ms: int) -> Sliced[None]:
+    def advance_time(self: KvMachine, time_ms: int) -> Sliced[None]:
         self._command_work_limit = self.work_limit
         return original(self, time_ms)
 
-    return KvMachine, "_advance_time_and_expire_leases", pass_time
+    return KvMachine, "_advance_time_and_expire_leases", advance_time
 
 
 def _never_postponed(self: KvMachine, command: Any) -> Sliced[Result]:
@@ -62,15 +62,15 @@ def _not_put_back(self: CommandQueue, commands: Sequence[Any]) -> None:
 def _late_copies_taken() -> Patch:
     original = NumberedKeyTable.admit_write
 
-    def look_up(
+    def admit_write(
         self: NumberedKeyTable, key: SequencedKey, time_ms: int
     ) -> StoredResult | RejectionReason | None:
-        known = self._sessions.get(key.client)
-        if known is not None and key.seq < known.low_watermark:
+        session = self._sessions.get(key.client)
+        if session is not None and key.seq < session.low_watermark:
             return None
         return original(self, key, time_ms)
 
-    return NumberedKeyTable, "admit_write", look_up
+    return NumberedKeyTable, "admit_write", admit_write
 
 
 def _no_rows(self: NumberedKeyTable) -> list[ClientSessionRecord]:

@@ -1,4 +1,4 @@
-"""Damage on several nodes at chosen places, and mutants of its repair. The simulator's checks are on."""
+"""Scenarios with targeted corruption on several nodes, and mutants of its repair. Invariant checks are on."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ from raftkv.storage.segment import OwningNode
 from tools.mutants.cluster import ScriptedCluster, checked_scenario
 from tools.mutants.mutant import Mutant, Patch
 
-ELECTIONS_MS = 4_000  # enough for several
+ELECTIONS_MS = 4_000  # long enough for several elections
 
-# A node must notice the loss of its log within this time.
+# A node must detect the loss of its log within this time.
 NOTICE_MS = 5_000
 
 
@@ -40,21 +40,21 @@ def write(cluster: ScriptedCluster, numbers: range) -> None:
     for number in numbers:
         command = encode(Put(b"k", value(number)))
         cluster.call(cluster.leader, lambda db, until: db.node_interface.propose(command, until))  # noqa: B023
-    cluster.wait(50)  # until all disks have them
+    cluster.wait(50)  # until the entries are durable on all nodes
 
 
 def damage(server: SimServer, number: int, suffix: str = ".log") -> None:
-    """Flip a bit in a value that was written, in all files with ``suffix``."""
-    found = {path: data.rfind(value(number)) for path, data in server.files.copy_durable_files().items()}
-    places = [(path, at) for path, at in found.items() if at >= 0 and path.suffix == suffix]
-    assert places, f"{server.name} doesn't have value {number}"
-    for path, at in places:
-        server.files.flip_bit_at(path, at, 0)
+    """Flip a bit in a previously written value, in all files with ``suffix``."""
+    offsets = {path: data.rfind(value(number)) for path, data in server.files.copy_durable_files().items()}
+    locations = [(path, offset) for path, offset in offsets.items() if offset >= 0 and path.suffix == suffix]
+    assert locations, f"{server.name} doesn't have value {number}"
+    for path, offset in locations:
+        server.files.flip_bit_at(path, offset, 0)
 
 
 def take_snapshots(cluster: ScriptedCluster, servers: Sequence[SimServer]) -> None:
     for server in servers:
-        cluster.call(server, lambda db, until: db.node_interface.take_snapshot(until))
+        cluster.call(server, lambda db, deadline: db.node_interface.take_snapshot(deadline))
 
 
 def stop(cluster: ScriptedCluster, *servers: SimServer) -> None:
@@ -74,7 +74,7 @@ def expect_all_data(cluster: ScriptedCluster, servers: Sequence[SimServer], last
     cluster.heal_servers(servers)
     cluster.wait_until(lambda: cluster.has_converged(servers), "the nodes don't agree")
     for server in servers:
-        item = cluster.call(server, lambda db, until: db.get(b"k", deadline=until))
+        item = cluster.call(server, lambda db, deadline: db.get(b"k", deadline=deadline))
         assert item is not None
         assert item.value == value(last), f"{server.name} has {item.value!r}"
         assert not is_repairing(server)
@@ -91,7 +91,7 @@ def expect_no_leader(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(repairs_corruption=True)
 def damage_that_snapshots_cover(cluster: ScriptedCluster) -> None:
-    """On all nodes. None needs another."""
+    """Corrupt entries that a snapshot covers on all nodes. Each node can recover without its peers."""
     write(cluster, range(6))
     take_snapshots(cluster, cluster.nodes)
     write(cluster, range(6, 8))
@@ -103,40 +103,44 @@ def damage_that_snapshots_cover(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(repairs_corruption=True)
 def only_intact_copy_is_down(cluster: ScriptedCluster) -> None:
-    """Two nodes have committed entries. One of them loses these, and meets the third, which never had them.
-    Also after restarts, they must wait for the other one.
+    """Corrupt one of two copies of committed entries while the node with the intact copy is down.
+
+    The corrupt node and the third node, which never had the entries, must wait for the intact node, even
+    across restarts.
     """
-    intact, lagging, damaged = cluster.leader, *(each for each in cluster.nodes if not each.is_leader)
+    intact = cluster.leader
+    lagging, corrupt = (server for server in cluster.nodes if not server.is_leader)
     write(cluster, range(2))
     stop(cluster, lagging)
     write(cluster, range(2, 6))
-    stop(cluster, intact, damaged)
-    damage(damaged, cluster.world.random.choice((1, 3, 5)))
-    cluster.heal_servers([lagging, damaged])
+    stop(cluster, intact, corrupt)
+    damage(corrupt, cluster.world.random.choice((1, 3, 5)))
+    cluster.heal_servers([lagging, corrupt])
     expect_no_leader(cluster)
-    assert is_repairing(damaged)
-    stop(cluster, damaged)
-    damaged.start()
+    assert is_repairing(corrupt)
+    stop(cluster, corrupt)
+    corrupt.start()
     expect_no_leader(cluster)
     expect_all_data(cluster, cluster.nodes, 5)
 
 
 @checked_scenario(repairs_corruption=True)
 def damaged_node_is_ahead(cluster: ScriptedCluster) -> None:
-    """What is left of its log is more than the other running node has, which would vote for it."""
-    intact, lagging, damaged = cluster.leader, *(each for each in cluster.nodes if not each.is_leader)
+    """Leave a corrupt node with a longer log than the other running node, which would vote for it."""
+    intact = cluster.leader
+    lagging, corrupt = (server for server in cluster.nodes if not server.is_leader)
     stop(cluster, lagging)
     write(cluster, range(6))
-    stop(cluster, intact, damaged)
-    damage(damaged, 3)
-    cluster.heal_servers([lagging, damaged])
+    stop(cluster, intact, corrupt)
+    damage(corrupt, 3)
+    cluster.heal_servers([lagging, corrupt])
     expect_no_leader(cluster)
     expect_all_data(cluster, cluster.nodes, 5)
 
 
 @checked_scenario(repairs_corruption=True)
 def leader_remembers_acknowledgements(cluster: ScriptedCluster) -> None:
-    """A follower returns with less than it has acknowledged, and loses power during its repairs."""
+    """Restart a follower with fewer entries than it acknowledged, and cut its power during repair."""
     follower = cluster.follower
     random = cluster.world.random
     write(cluster, range(6))
@@ -153,7 +157,7 @@ def leader_remembers_acknowledgements(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(repairs_corruption=True, segment_bytes=1_000)
 def majority_is_damaged(cluster: ScriptedCluster) -> None:
-    """One node loses entries, and another one all snapshots. They elect the third."""
+    """Corrupt log entries on one node and all snapshots on another. They must elect the third node."""
     write(cluster, range(8))
     take_snapshots(cluster, cluster.nodes)
     write(cluster, range(8, 10))
@@ -168,12 +172,13 @@ def majority_is_damaged(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(repairs_corruption=True, spare_count=1, bootstrap_window_ms=0.0)
 def lost_membership_change(cluster: ScriptedCluster) -> None:
-    """A member loses the entries by which another was replaced. The replaced one never heard of that, and
-    together they are a majority of the membership that both know.
+    """Corrupt a member's copy of the entries that replaced another member.
+
+    The replaced member never learned of the change, so the two form a majority of the old membership.
     """
     leader = cluster.leader
     new = cluster.servers[cluster.plan.server_names[-1]]
-    damaged, replaced = (each for each in cluster.nodes if not each.is_leader)
+    corrupt, replaced = (server for server in cluster.nodes if not server.is_leader)
     write(cluster, range(2))
     stop(cluster, replaced)
     write(cluster, range(2, 4))
@@ -184,13 +189,13 @@ def lost_membership_change(cluster: ScriptedCluster) -> None:
             lambda db, until: db.node_interface.change_members(change, force=False, deadline=until),  # noqa: B023
         )
         cluster.wait(1_000)
-    members = [leader, damaged, new]
-    assert set(cluster.safety_checker.committed_membership.voters) == {each.name for each in members}
+    members = [leader, corrupt, new]
+    assert set(cluster.safety_checker.committed_membership.voters) == {server.name for server in members}
     write(cluster, range(4, 6))
     cluster.nodes.append(new)
     stop(cluster, *members)
-    damage(damaged, 2)
-    cluster.heal_servers([damaged, replaced])
+    damage(corrupt, 2)
+    cluster.heal_servers([corrupt, replaced])
     expect_no_leader(cluster)
     stop(cluster, replaced)
     expect_all_data(cluster, members, 5)
@@ -198,13 +203,13 @@ def lost_membership_change(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(repairs_corruption=True, scrub_interval_ms=500.0)
 def damage_while_all_run(cluster: ScriptedCluster) -> None:
-    """The same entry on all nodes, which no start could repair. Then their snapshots."""
+    """Corrupt the same entry on all running nodes, which startup couldn't repair, then their snapshots."""
     write(cluster, range(6))
     for suffix in (".log", ".snap"):
         for server in cluster.nodes:
             damage(server, 5, suffix)
         cluster.wait_until(
-            lambda: not any(each.files.has_corruption for each in cluster.nodes), "damage stays"
+            lambda: not any(node.files.has_corruption for node in cluster.nodes), "damage stays"
         )
         cluster.wait(100)
     stop(cluster, *cluster.nodes)
@@ -214,28 +219,32 @@ def damage_while_all_run(cluster: ScriptedCluster) -> None:
 def stop_in_order(cluster: ScriptedCluster, *servers: SimServer) -> None:
     for server in servers:
         server.stop()
-    cluster.wait_until(lambda: not any(each.is_up for each in servers), "the nodes don't stop")
+    cluster.wait_until(lambda: not any(server.is_up for server in servers), "the nodes don't stop")
 
 
 def lose_from(server: SimServer, number: int, *, leaves_zeros: bool = False) -> None:
-    """Lose the end of the last segment, from the sector with a value that was written."""
+    """Drop the tail of the last segment, starting at the sector that contains the given value."""
     path, _ = server.files.last_segment_path_and_size
-    at = server.files.read(path).rindex(value(number))
-    server.files.lose_file_tail(path, at - at % SECTOR_BYTES, leaves_zeros=leaves_zeros)
+    offset = server.files.read(path).rindex(value(number))
+    server.files.lose_file_tail(path, offset - offset % SECTOR_BYTES, leaves_zeros=leaves_zeros)
 
 
 def meet_lagging_node(
-    cluster: ScriptedCluster, end: Callable[..., None], lose: Callable[[SimServer], None]
+    cluster: ScriptedCluster, stop_nodes: Callable[..., None], lose_entries: Callable[[SimServer], None]
 ) -> None:
-    """Two nodes commit entries and ``end``. One loses them, and meets the third, which never had them."""
-    intact, lagging, damaged = cluster.leader, *(each for each in cluster.nodes if not each.is_leader)
+    """Commit entries on two nodes, stop both, and make one lose the entries.
+
+    That node and the third node, which never had the entries, must not elect a leader.
+    """
+    intact = cluster.leader
+    lagging, corrupt = (server for server in cluster.nodes if not server.is_leader)
     stop(cluster, lagging)
     write(cluster, range(12))
-    end(cluster, damaged, intact)
-    lose(damaged)
-    cluster.heal_servers([lagging, damaged])
+    stop_nodes(cluster, corrupt, intact)
+    lose_entries(corrupt)
+    cluster.heal_servers([lagging, corrupt])
     expect_no_leader(cluster)
-    assert is_repairing(damaged)
+    assert is_repairing(corrupt)
     expect_all_data(cluster, cluster.nodes, 11)
 
 
@@ -256,8 +265,9 @@ def newest_segment_is_missing(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(repairs_corruption=True)
 def votes_are_lost(cluster: ScriptedCluster) -> None:
-    """The nodes lose the ends of their logs in turn. Each repair takes all of them to a much later term, and
-    the next node loses its records of that term.
+    """Truncate each node's log, one node at a time.
+
+    Each repair moves all nodes to a much later term, and the next node then loses its records of that term.
     """
     for number, server in enumerate(cluster.nodes):
         write(cluster, range(number, number + 1))
@@ -293,22 +303,23 @@ def directory_replaced_while_running(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(repairs_corruption=True)
 def log_replaced_while_running(cluster: ScriptedCluster) -> None:
-    """Two nodes commit entries. One gets an older copy of its log, and meets the third, which lags."""
-    intact, lagging, damaged = cluster.leader, *(each for each in cluster.nodes if not each.is_leader)
+    """Commit entries on two nodes, revert one's log to an older copy, and run it with the lagging node."""
+    intact = cluster.leader
+    lagging, corrupt = (server for server in cluster.nodes if not server.is_leader)
     stop(cluster, lagging)
-    copy = damaged.files.copy_durable_files()
+    copy = corrupt.files.copy_durable_files()
     write(cluster, range(4))
-    damaged.files.lose_open_segment(copy)
-    expect_stop(cluster, damaged)
+    corrupt.files.lose_open_segment(copy)
+    expect_stop(cluster, corrupt)
     stop(cluster, intact)
-    cluster.heal_servers([lagging, damaged])
+    cluster.heal_servers([lagging, corrupt])
     expect_no_leader(cluster)
     expect_all_data(cluster, cluster.nodes, 3)
 
 
 @checked_scenario(repairs_corruption=True, segment_bytes=2_000)
 def log_deleted_before_a_new_segment(cluster: ScriptedCluster) -> None:
-    """The segment is full before the next periodic check."""
+    """Delete the active segment, and force a rotation before the next periodic check."""
     server = cluster.follower
     server.files.lose_open_segment()
     write(cluster, range(20))
@@ -383,11 +394,11 @@ def _new_segments_not_recorded() -> Patch:
 def _next_segment_unchecked() -> Patch:
     original = wal.Wal._rotate_segment
 
-    def next_segment(self: wal.Wal, room_bytes: int) -> None:
+    def rotate_segment(self: wal.Wal, room_bytes: int) -> None:
         self._active_path_and_file_id = self._active_path, self._files.file_id(self._active_path)
         original(self, room_bytes)
 
-    return wal.Wal, "_rotate_segment", next_segment
+    return wal.Wal, "_rotate_segment", rotate_segment
 
 
 async def _nothing(self: CorruptionMonitor) -> None:

@@ -1,4 +1,4 @@
-"""Safeguards against gray failures, taken out. See ``table.py``."""
+"""Mutants that disable safeguards against gray failures. See ``table.py``."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _always(*_: Any) -> bool:
 
 
 def _one_connection() -> Patch:
-    """Large messages go with all others."""
+    """Send large messages on the same connection as all other messages."""
     original = RaftState.send
 
     def send(self: RaftState, receiver: NodeId, message: Message, *, bulk: bool = False) -> None:
@@ -36,29 +36,29 @@ def _one_connection() -> Patch:
 
 
 def _small_ones_overtake() -> Patch:
-    """Only what is too much at the moment goes in bulk, not what follows it."""
+    """Choose the connection by size alone, so that small entries can overtake earlier bulk entries."""
     original = Progress.route_and_record_append
 
-    def sent(self: Progress, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
+    def route_append(self: Progress, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
         self.last_bulk_index = Index(0)
         return original(self, entries, max_urgent_bytes)
 
-    return Progress, "route_and_record_append", sent
+    return Progress, "route_and_record_append", route_append
 
 
 def _at_once(self: Progress, entries: object, max_urgent_bytes: int) -> bool:
-    """What goes in bulk doesn't wait for what is under way beside heartbeats."""
+    """Send bulk entries without waiting for entries in flight on the urgent connection."""
     self.last_urgent_index = Index(0)
     return False
 
 
 def _forget_all(self: Progress, boundary: Index) -> None:
-    """Each copy of what a follower asked for is appended, though the first is on its way."""
+    """Discard forwarded indexes, so that duplicates are appended while the original is still in flight."""
     self.forwarded_indexes.clear()
 
 
 def _own_free_bytes(voters: object, me: object, own: LocalDiskSpace, views: object) -> float:
-    """A node with a full disk takes no writes, whatever the others have."""
+    """Use only local free space, so that a node with a full disk rejects writes regardless of its peers."""
     return own.bytes_until_low
 
 

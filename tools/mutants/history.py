@@ -28,7 +28,7 @@ def _nothing(*_: object) -> None:
 def _pinned_to_own_revisions(pages: Sequence[reading.GroupKeyStatesPage]) -> tuple[PointInTime, ...]:
     return attach_history_positions(
         [
-            replace(page, history_positions=[HistoryPosition(each) for each in page.revisions])
+            replace(page, history_positions=[HistoryPosition(revision) for revision in page.revisions])
             for page in pages
         ]
     )
@@ -64,12 +64,12 @@ _PIN_OF_TIME = reading.HistoryReader._resolve_wall_time
 def _unpinned_after_a_return(
     self: reading.HistoryReader, moment: PointInTime, wall_ms: int, now_ms: int
 ) -> HistoryPosition:
-    has_returned = not (
+    has_rejoined = not (
         self._machine.timeline.covers_entire_past
         or self._shard_locator.identity.cluster_id in moment.pinned_positions
     )
     return _PIN_OF_TIME(
-        self, replace(moment, pinned_positions={}) if has_returned else moment, wall_ms, now_ms
+        self, replace(moment, pinned_positions={}) if has_rejoined else moment, wall_ms, now_ms
     )
 
 

@@ -1,4 +1,4 @@
-"""Mutants of who is a member, and how a cluster is created: each takes one rule out."""
+"""Mutants of member identity checks and cluster bootstrap. Each removes one rule."""
 
 from __future__ import annotations
 
@@ -32,14 +32,16 @@ def _everybody_let_in(
     log: Log,
     **_: object,
 ) -> InitialClusterState:
-    """A member doesn't look whose directory it is, nor whether it was started before."""
-    first = () if log.boundary.index else log.slice(Index(1), 1 << 15)
-    entries = tuple((each.kind, each.data) for each in first if each.term == first[0].term)
+    """Admit an initial member without checking its data directory, or whether it has run before."""
+    first_entries = () if log.boundary.index else log.slice(Index(1), 1 << 15)
+    entries = tuple(
+        (entry.kind, entry.data) for entry in first_entries if entry.term == first_entries[0].term
+    )
     return InitialClusterState(cluster_id, dict(memberships[-1].addresses), entries)
 
 
 def _no_contradiction() -> tuple[Patch, ...]:
-    """Whatever start says that it is the member's is taken for it."""
+    """Accept any incarnation that a node claims."""
     modules = membership_module, hello_module, peers_module
     return tuple(
         (module, "find_incarnation_conflict", lambda known, claimed, earlier=None: "") for module in modules
@@ -49,24 +51,27 @@ def _no_contradiction() -> tuple[Patch, ...]:
 def _told_ones_call_themselves_empty() -> Patch:
     original = ClusterBootstrap.handle_bootstrap_request
 
-    def answer(self: ClusterBootstrap, question: bytes) -> bytes | None:
-        told, self._announced_cluster = self._announced_cluster, None
+    def handle_bootstrap_request(self: ClusterBootstrap, request: bytes) -> bytes | None:
+        announced = self._announced_cluster
+        self._announced_cluster = None
         try:
-            return original(self, question)
+            return original(self, request)
         finally:
-            self._announced_cluster = told or self._announced_cluster
+            self._announced_cluster = announced or self._announced_cluster
 
-    return ClusterBootstrap, "handle_bootstrap_request", answer
+    return ClusterBootstrap, "handle_bootstrap_request", handle_bootstrap_request
 
 
 def _progress_kept() -> Patch:
-    """What a removed member had acknowledged counts for who is added under its id."""
+    """Credit a removed member's acknowledgements to a new member with the same id."""
     original = MembershipChanger._append_membership
 
     def append(self: MembershipChanger, leader: Leader, membership: Membership) -> Index:
-        kept = dict(leader.progress)
+        old_progress = dict(leader.progress)
         index = original(self, leader, membership)
-        leader.progress |= {node: progress for node, progress in kept.items() if node in leader.progress}
+        leader.progress |= {
+            node: progress for node, progress in old_progress.items() if node in leader.progress
+        }
         return index
 
     return MembershipChanger, "_append_membership", append

@@ -1,7 +1,7 @@
 """Mutants of idle followers, and their scenarios, for ``table.py``.
 
-In each scenario, a client writes to the leader all the time, and one follower has fallen behind because it is
-idle. Whatever then waits for that follower must be served as if it had never been idle.
+In each scenario, a client writes to the leader continuously, and one follower lags because it is idle. Any
+request that then depends on that follower must be served as if the follower had never been idle.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from tools.mutants.mutant import Mutant
 
 _TIMING = RaftTiming(pace_ms=5.0, idle_after_ms=300.0)
 
-# A follower that isn't idle is at most this far behind (decision 129).
+# Maximum lag of a follower that isn't idle (decision 129).
 _PROMPT_MS = 10.0
 
-# Within this time, a follower would become idle again.
+# Long enough for a follower to become idle again.
 _LONG_MS = 1_200
 
 _NETWORK = replace(PLAN.network, min_delay_ms=0.1, mean_delay_ms=0.02)
@@ -39,28 +39,28 @@ _INIT = IdleMonitor.__init__
 
 
 class _Writer:
-    """Writes to the leader, one write after another, and notes when each one was acknowledged."""
+    """A client that writes to the leader sequentially, and records when each write was acknowledged."""
 
     def __init__(self, cluster: ScriptedCluster) -> None:
         self.cluster = cluster
         self.acknowledged_ms: dict[int, float] = {}
-        # By then, the nodes have registered their starts, and have reported that they are idle.
+        # Wait until the nodes have registered their incarnations and reported that they are idle.
         cluster.wait(2_000)
         cluster.send(cluster.leader, self._write)
 
     async def _write(self, db: NodeDatabase, deadline: float) -> None:
         while True:
-            written = await db.execute(Put(b"k", b"write %d" % len(self.acknowledged_ms)), deadline=deadline)
-            self.acknowledged_ms[written.revision] = self.cluster.world.now_ms
+            result = await db.execute(Put(b"k", b"write %d" % len(self.acknowledged_ms)), deadline=deadline)
+            self.acknowledged_ms[result.revision] = self.cluster.world.now_ms
             await asyncio.sleep(0.002)
 
     def lag_ms(self, server: SimServer) -> float:
-        """How long ago the oldest write that ``server`` lacks was acknowledged."""
+        """Return how long ago the oldest write that ``server`` lacks was acknowledged."""
         now_ms = self.cluster.world.now_ms
         return now_ms - self.acknowledged_ms.get(server.machine.store.revision + 1, now_ms)
 
     def spare(self) -> SimServer:
-        """Return a follower that is further behind than only an idle follower can be."""
+        """Wait until a follower lags so far that it must be idle, and return it."""
         for _ in range(500):
             self.cluster.wait(1)
             for server in self.cluster.nodes:
@@ -80,9 +80,9 @@ def _duration_ms(cluster: ScriptedCluster, server: SimServer, request: Request[o
     """Send a request, and return how long it took."""
 
     async def timed(db: NodeDatabase, deadline: float) -> float:
-        began_ms = cluster.world.now_ms
+        started_ms = cluster.world.now_ms
         await request(db, deadline)
-        return cluster.world.now_ms - began_ms
+        return cluster.world.now_ms - started_ms
 
     return cluster.call(server, timed)
 
@@ -93,11 +93,11 @@ async def _begin_watch(db: NodeDatabase, deadline: float) -> None:
 
 @checked_scenario(**_FAST)
 def watch_on_an_idle_follower(cluster: ScriptedCluster) -> None:
-    """The follower must keep up from the watch's beginning, and for as long as it lasts."""
+    """Check that a follower keeps up from the start of a watch, and for as long as the watch is open."""
     writer = _Writer(cluster)
     writer.spare()
 
-    # The followers may swap their places in the majority, so each node gets a watch.
+    # The follower that completes the majority may change, so each node gets a watch.
     for server in cluster.nodes:
         cluster.send(server, _begin_watch)
     cluster.wait(2)
@@ -106,73 +106,81 @@ def watch_on_an_idle_follower(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(**_FAST)
 def stale_reads_on_an_idle_follower(cluster: ScriptedCluster) -> None:
-    """Even the first read must be as fresh as on any follower. Further reads must not wait."""
+    """Check that even the first read is as fresh as on any follower, and that further reads don't wait."""
     writer = _Writer(cluster)
-    spare = writer.spare()
+    idle_follower = writer.spare()
 
     async def read(db: NodeDatabase, deadline: float) -> None:
         await db.wait_until_fresh(Consistency("stale"), deadline)
-        lag_ms = writer.lag_ms(spare)
+        lag_ms = writer.lag_ms(idle_follower)
         assert lag_ms <= _PROMPT_MS, f"a stale read is {lag_ms:.0f} ms behind"
 
-    assert _duration_ms(cluster, spare, read) < _TIMING.pace_ms, "the first stale read waits for long"
+    assert _duration_ms(cluster, idle_follower, read) < _TIMING.pace_ms, "the first stale read waits for long"
     for _ in range(_LONG_MS // 100):
-        writer.expect_prompt([spare], 100)
-        assert not _duration_ms(cluster, spare, read), "a further stale read waits"
+        writer.expect_prompt([idle_follower], 100)
+        assert not _duration_ms(cluster, idle_follower, read), "a further stale read waits"
 
 
 @checked_scenario(**_FAST)
 def stale_read_without_the_leader(cluster: ScriptedCluster) -> None:
-    """The entries that were held back can't arrive. The read must be served all the same."""
-    spare = _Writer(cluster).spare()
-    cluster.network.cut_links(cluster.network.node_links(spare.name))
-    took_ms = _duration_ms(cluster, spare, lambda db, until: db.wait_until_fresh(Consistency("stale"), until))
+    """Check that a stale read is served even if the entries that were held back can't arrive."""
+    idle_follower = _Writer(cluster).spare()
+    cluster.network.cut_links(cluster.network.node_links(idle_follower.name))
+    took_ms = _duration_ms(
+        cluster, idle_follower, lambda db, until: db.wait_until_fresh(Consistency("stale"), until)
+    )
     assert took_ms < _PROMPT_MS + 1, f"a stale read waits {took_ms:.0f} ms for the leader"
 
 
 @checked_scenario(**_FAST)
 def idle_follower_must_confirm(cluster: ScriptedCluster) -> None:
-    """First the leader, and then the other follower, has a write that all members must confirm."""
+    """Wait for all members to confirm a write, first on the leader and then on the other follower."""
     writer = _Writer(cluster)
     for is_leader in (True, False):
-        spare = writer.spare()
-        asking = next(each for each in cluster.nodes if each.is_leader == is_leader and each is not spare)
-        took_ms = _duration_ms(
-            cluster, asking, lambda db, until: db.node_interface.wait_for_members_to_apply(until)
+        idle_follower = writer.spare()
+        requester = next(
+            server
+            for server in cluster.nodes
+            if server.is_leader == is_leader and server is not idle_follower
         )
-        assert took_ms < _TIMING.pace_ms, f"{spare.name} confirms a write after {took_ms:.0f} ms"
+        took_ms = _duration_ms(
+            cluster, requester, lambda db, until: db.node_interface.wait_for_members_to_apply(until)
+        )
+        assert took_ms < _TIMING.pace_ms, f"{idle_follower.name} confirms a write after {took_ms:.0f} ms"
         cluster.wait(2 * _TIMING.idle_after_ms)
 
 
-# The simulator's model doesn't know the accounts.
+# The simulator's model doesn't cover accounts.
 @scenario(**_FAST)
 def idle_follower_must_check_credentials(cluster: ScriptedCluster) -> None:
-    """The accounts change while the follower is behind."""
+    """Enable authentication while the idle follower lags."""
     writer = _Writer(cluster)
-    spare = writer.spare()
+    idle_follower = writer.spare()
     cluster.send(cluster.leader, lambda db, until: db.accounts.set_auth_required(until))
     cluster.wait(_TIMING.pace_ms)
-    assert spare.node is not None
-    assert spare.node.database.accounts.auth_required, (
-        f"{spare.name} still serves clients without credentials"
+    assert idle_follower.node is not None
+    assert idle_follower.node.database.accounts.auth_required, (
+        f"{idle_follower.name} still serves clients without credentials"
     )
 
 
 @checked_scenario(**_FAST)
 def needed_follower_hangs(cluster: ScriptedCluster) -> None:
-    """The idle follower must take its place in the majority within the usual pace."""
+    """Stall the active follower. The idle follower must replace it in the majority within ``pace_ms``."""
     writer = _Writer(cluster)
-    spare = writer.spare()
-    needed = next(each for each in cluster.nodes if not each.is_leader and each is not spare)
-    cluster.network.clog_links(cluster.network.node_links(needed.name), cluster.world.now_ms + 200)
+    idle_follower = writer.spare()
+    active_follower = next(
+        server for server in cluster.nodes if not server.is_leader and server is not idle_follower
+    )
+    cluster.network.clog_links(cluster.network.node_links(active_follower.name), cluster.world.now_ms + 200)
     put = Put(b"k", b"meanwhile")
     took_ms = _duration_ms(cluster, cluster.leader, lambda db, until: db.execute(put, deadline=until))
-    assert took_ms < _TIMING.pace_ms + 1, f"a write waits {took_ms:.0f} ms for {spare.name}"
+    assert took_ms < _TIMING.pace_ms + 1, f"a write waits {took_ms:.0f} ms for {idle_follower.name}"
 
 
 @checked_scenario(**_FAST)
 def followers_report_nothing(cluster: ScriptedCluster) -> None:
-    """A node without a report may have watches."""
+    """Check that a follower that reports no idle status counts as active, because it may have watches."""
     writer = _Writer(cluster)
     with patch.object(IdleMonitor, "refresh_idle_status", lambda _: {}):
         cluster.wait(600)

@@ -43,23 +43,27 @@ def _no_keys(self: IdempotencyTable) -> list[tuple[str, StoredResult]]:
 def _leases_left_out() -> Patch:
     original = snapshot_module._export_tables_and_history
 
-    def beyond_rows(machine: Any, history: ChangeHistory) -> tuple[dict[str, int], Iterator[list[Any]]]:
-        without = copy(machine)
-        without.leases = LeaseTable()
-        without.leases.next_id = machine.leases.next_id
-        return original(without, history)
+    def export_tables_and_history(
+        machine: Any, history: ChangeHistory
+    ) -> tuple[dict[str, int], Iterator[list[Any]]]:
+        without_leases = copy(machine)
+        without_leases.leases = LeaseTable()
+        without_leases.leases.next_id = machine.leases.next_id
+        return original(without_leases, history)
 
-    return snapshot_module, "_export_tables_and_history", beyond_rows
+    return snapshot_module, "_export_tables_and_history", export_tables_and_history
 
 
 def _history_left_out() -> Patch:
-    """As if all of it had been compacted."""
+    """Export a snapshot as if the whole history had been compacted."""
     original = snapshot_module._export_tables_and_history
 
-    def beyond_rows(machine: Any, history: ChangeHistory) -> tuple[dict[str, int], Iterator[list[Any]]]:
+    def export_tables_and_history(
+        machine: Any, history: ChangeHistory
+    ) -> tuple[dict[str, int], Iterator[list[Any]]]:
         return original(machine, ChangeHistory(machine.store.revision, history.checksum))
 
-    return snapshot_module, "_export_tables_and_history", beyond_rows
+    return snapshot_module, "_export_tables_and_history", export_tables_and_history
 
 
 def _new_checksum(compacted: int, checksum: int) -> ChangeHistory:
@@ -88,14 +92,14 @@ def _fast_time(self: Leader, now_ms: float) -> int:
 
 
 def _time_before_it_led(self: Leader, now_ms: float) -> int:
-    """A new leader adds what its process has lived before."""
+    """Add the leader's uptime before its election to the cluster time."""
     return self.clock.cluster_time_at(now_ms) + int(self.since_ms)
 
 
 def _only_says_so(self: LeaseTable, lease: int, time_ms: int) -> Lease | None:
-    """A lease that was renewed ends when it would have ended without."""
-    known = self.get(lease)
-    return known and known._replace(expires_at_ms=time_ms + known.ttl_ms)
+    """Report a lease as renewed, but leave its expiry unchanged."""
+    stored_lease = self.get(lease)
+    return stored_lease and stored_lease._replace(expires_at_ms=time_ms + stored_lease.ttl_ms)
 
 
 def _nobody_lets_time_pass() -> Patch:
@@ -111,7 +115,7 @@ def _nobody_lets_time_pass() -> Patch:
 
 
 def _take_one_by_one(self: Store, changes: NewRows) -> None:
-    """Each at a revision of its own."""
+    """Commit each change at a separate revision."""
     for key, row in changes.items():
         _take(self, {key: row})
 
@@ -136,10 +140,10 @@ def _always_execute(
 def _same_for_all(
     self: KvMachine, key: IdempotencyKey, fingerprint: bytes, command: Any, execute: Execute
 ) -> Any:
-    """Whoever comes with a known key gets what it gave, whatever it was for."""
-    known = self.idempotency_keys.get(key) if isinstance(key, str) else self.client_sessions.get(key)
-    if known is not None:
-        return unpack_result(known.result)
+    """Return the stored result of a known idempotency key, even if it belongs to a different command."""
+    stored = self.idempotency_keys.get(key) if isinstance(key, str) else self.client_sessions.get(key)
+    if stored is not None:
+        return unpack_result(stored.result)
     return (yield from execute_once(self, key, fingerprint, command, execute))
 
 
@@ -148,7 +152,7 @@ def _own_leases_stay(self: KvMachine) -> Sliced[None]:
     self.store.emptied_leases.clear()
 
 
-# -- what was ----------------------------------------------------------------------------------------------
+# -- history -----------------------------------------------------------------------------------------------
 
 
 def _since_and_then(self: ChangeHistory, revision: int, skipped: int = 0) -> Iterator[Change]:
@@ -162,17 +166,17 @@ def _since_the_next(self: ChangeHistory, revision: int, skipped: int = 0) -> Ite
 
 
 def _pages_all_the_same() -> Patch:
-    """Pages of the history don't suffer from what is done to watches."""
+    """Exempt historical range reads from a mutated ``changes_since``, which is meant to break watches."""
     original = RangeReader.catch_up
-    since = ChangeHistory.changes_since
+    original_changes_since = ChangeHistory.changes_since
 
     def catch_up(self: RangeReader) -> bool:
-        broken = ChangeHistory.changes_since
-        ChangeHistory.changes_since = since  # type: ignore[method-assign]
+        mutated_changes_since = ChangeHistory.changes_since
+        ChangeHistory.changes_since = original_changes_since  # type: ignore[method-assign]
         try:
             return original(self)
         finally:
-            ChangeHistory.changes_since = broken  # type: ignore[method-assign]
+            ChangeHistory.changes_since = mutated_changes_since  # type: ignore[method-assign]
 
     return RangeReader, "catch_up", catch_up
 
@@ -184,7 +188,7 @@ def _get_now(self: Store, key: bytes, revision: int) -> Item | None:
 
 
 def _deleted_not_seen() -> Patch:
-    """A page of the history lacks what has been deleted since."""
+    """Omit keys that were deleted later from historical range reads."""
     original = RangeReader.catch_up
 
     def catch_up(self: RangeReader) -> bool:

@@ -1,4 +1,4 @@
-"""Mutants of changing members: each takes one rule out, for those who try whether that is noticed."""
+"""Mutants of membership changes, for ``table.py`` and the golden scripts. Each removes one rule."""
 
 from __future__ import annotations
 
@@ -25,22 +25,24 @@ Patch = tuple[Any, str, Any]
 
 
 def in_force_when_committed() -> Patch:
-    """A membership counts from its commit on, not from when it is in the log."""
+    """Make a membership take effect when it is committed, instead of when it is appended."""
 
     def membership(self: RaftState) -> Membership:
-        known = self.membership_history
-        return known.membership_at(min(known.current_start_index, max(self.commit_index, known.first_index)))
+        history = self.membership_history
+        return history.membership_at(
+            min(history.current_start_index, max(self.commit_index, history.first_index))
+        )
 
     return RaftState, "membership", property(membership)
 
 
 def never_rolled_back() -> Patch:
-    """A cut log's membership stays in force."""
+    """Keep a membership in effect after its entry is truncated from the log."""
     return MembershipHistory, "truncate", lambda self, index: None
 
 
 def not_in_snapshots() -> Patch:
-    """Who installs a snapshot goes on with the membership that it had."""
+    """Keep the previous membership when installing a snapshot."""
     original = RaftState.install_snapshot
 
     def install(self: RaftState, boundary: SnapshotMeta, membership: Membership) -> None:
@@ -54,101 +56,102 @@ def not_in_snapshots() -> Patch:
 
 def _agreed_by(voters: Callable[[RaftState], Sequence[NodeId]]) -> Patch:
     def highest_reached_by_quorum(
-        self: LogReplicator, leader: Leader, own: Any, of: Callable[[Progress], Any]
+        self: LogReplicator, leader: Leader, local_value: Any, get_value: Callable[[Progress], Any]
     ) -> Any:
-        values = {peer: of(progress) for peer, progress in leader.progress.items()}
-        values[self._state.node_id] = own
+        values = {peer: get_value(progress) for peer, progress in leader.progress.items()}
+        values[self._state.node_id] = local_value
         return majority_value([values[voter] for voter in voters(self._state)])
 
     return LogReplicator, "highest_reached_by_quorum", highest_reached_by_quorum
 
 
 def decided_by_the_union() -> Patch:
-    """One majority of both halves together commits, and confirms reads."""
-    return _agreed_by(lambda core: core.membership.all_voters)
+    """Commit entries and confirm reads with one majority of the union of both voter sets."""
+    return _agreed_by(lambda state: state.membership.all_voters)
 
 
 def decided_by_those_to_come() -> Patch:
-    """While it is joint, a majority of those who will vote is enough."""
-    return _agreed_by(lambda core: core.membership.voters)
+    """Require only a majority of the incoming voters during joint consensus."""
+    return _agreed_by(lambda state: state.membership.voters)
 
 
 def elected_by_the_union() -> Patch:
-    def result(self: RaftElection, votes: dict[NodeId, bool]) -> VoteResult:
+    def tally(self: RaftElection, votes: dict[NodeId, bool]) -> VoteResult:
         return tally_votes(self._state.membership.all_voters, votes)
 
-    return RaftElection, "_tally_votes", result
+    return RaftElection, "_tally_votes", tally
 
 
 def learners_counted() -> Patch:
-    return _agreed_by(lambda core: core.membership.members)
+    return _agreed_by(lambda state: state.membership.members)
 
 
 def removed_leader_counted() -> Patch:
-    """A leader counts itself though it doesn't vote any more."""
-    return _agreed_by(lambda core: sorted({*core.membership.voters, core.node_id}))
+    """Count the leader towards the majority even if it is no longer a voter."""
+    return _agreed_by(lambda state: sorted({*state.membership.voters, state.node_id}))
 
 
-# -- when a change may begin, and how -----------------------------------------------------------------------
+# -- preconditions and steps of a change -------------------------------------------------------------------
 
 
 def joint_skipped() -> Patch:
-    """Whatever the change, the new membership follows on the old one in one step."""
+    """Apply every membership change in one step, without joint consensus."""
     return changes_module, "enter_joint", lambda current, target: target
 
 
 def before_an_own_commit() -> Patch:
-    """A new leader changes members before it has committed anything (Ongaro 2015)."""
+    """Let a new leader change the membership before it has committed an entry of its term (Ongaro 2015)."""
     original = MembershipChanger._get_busy_reason
 
-    def hindrance(self: MembershipChanger, leader: Leader) -> str | None:
-        kept, leader.term_start_index = leader.term_start_index, Index(0)
+    def get_busy_reason(self: MembershipChanger, leader: Leader) -> str | None:
+        saved_index = leader.term_start_index
+        leader.term_start_index = Index(0)
         try:
             return original(self, leader)
         finally:
-            leader.term_start_index = kept
+            leader.term_start_index = saved_index
 
-    return MembershipChanger, "_get_busy_reason", hindrance
+    return MembershipChanger, "_get_busy_reason", get_busy_reason
 
 
 def two_at_once() -> Patch:
-    """A change begins while the one before isn't committed."""
+    """Start a membership change before the previous change is committed."""
 
-    def hindrance(self: MembershipChanger, leader: Leader) -> str | None:
-        core = self._state
+    def get_busy_reason(self: MembershipChanger, leader: Leader) -> str | None:
+        state = self._state
         if (
-            core.commit_index < leader.term_start_index
-            or core.membership.is_joint
+            state.commit_index < leader.term_start_index
+            or state.membership.is_joint
             or leader.transfer is not None
         ):
             return "not now"
         return None
 
-    return MembershipChanger, "_get_busy_reason", hindrance
+    return MembershipChanger, "_get_busy_reason", get_busy_reason
 
 
 def unhealthy_taken() -> Patch:
-    """Whether the voters to be are heard from isn't looked at."""
+    """Skip the check that a majority of the new voters is reachable."""
     return MembershipChanger, "_get_quorum_loss_reason", lambda self, leader, target: None
 
 
 def promoted_at_once() -> Patch:
-    """A learner votes before it has caught up."""
+    """Promote a learner before it has caught up."""
     return MembershipChanger, "_has_caught_up", lambda self, leader, node: True
 
 
 def left_by_its_own_leader_only() -> Patch:
-    """A joint membership that a leader has from the one before it stays."""
+    """Never leave a joint membership that was inherited from an earlier leader."""
     original = MembershipChanger._leave_joint_or_promote_learner
 
-    def go_on(self: MembershipChanger, leader: Leader) -> None:
+    def leave_joint_or_promote_learner(self: MembershipChanger, leader: Leader) -> None:
         if self._state.membership_history.current_start_index >= leader.term_start_index:
             original(self, leader)
 
-    return MembershipChanger, "_leave_joint_or_promote_learner", go_on
+    return MembershipChanger, "_leave_joint_or_promote_learner", leave_joint_or_promote_learner
 
 
-# -- those who go, and those who come -----------------------------------------------------------------------
+# -- removed and new members -------------------------------------------------------------------------------
 
 
 def removed_leader_stays() -> Patch:
@@ -156,12 +159,12 @@ def removed_leader_stays() -> Patch:
 
 
 def removed_are_forgotten_at_once() -> Patch:
-    """Nothing is sent to who is no longer a member."""
+    """Stop sending to a member as soon as its removal is appended."""
     original = MembershipChanger._append_membership
 
     def append(self: MembershipChanger, leader: Leader, membership: Membership) -> Index:
         index = original(self, leader, membership)
-        for node in [each for each in leader.progress if each not in membership.members]:
+        for node in [peer for peer in leader.progress if peer not in membership.members]:
             del leader.progress[node]
         return index
 
@@ -169,7 +172,7 @@ def removed_are_forgotten_at_once() -> Patch:
 
 
 def removed_do_not_stand() -> Patch:
-    """Not even while others may still need their votes."""
+    """Keep removed members from campaigning, even while other nodes may still need their votes."""
     return RaftState, "can_campaign", property(lambda self: self.node_id in self.membership.all_voters)
 
 
@@ -178,7 +181,7 @@ def learners_stand() -> Patch:
 
 
 def only_members_are_heard() -> Patch:
-    """Candidates that aren't in one's own membership, which may be old, get no votes."""
+    """Ignore candidates that aren't voters in the local membership, which may be outdated."""
     original = ConsensusNode.step
 
     def step(self: ConsensusNode, envelope: Envelope) -> None:
@@ -211,7 +214,7 @@ ALL: dict[str, Patch] = {
     "only members' candidates are heard": only_members_are_heard(),
 }
 
-# Those that the simulator notices, too; all of them are missed by scripts of the core.
+# The mutants that the simulator detects. The consensus core's golden scripts detect all of ``ALL``.
 NOTICED = (
     "joint memberships left by their own leader only",
     "a membership counts when it is committed",

@@ -1,4 +1,4 @@
-"""What ``table.py`` takes out of ``consensus/paxos.py`` and what it rests on: one function a safeguard."""
+"""Mutants of ``consensus/paxos.py`` and the code that it relies on, for ``table.py``."""
 
 from __future__ import annotations
 
@@ -21,51 +21,53 @@ Patch = tuple[Any, str, Any]
 def promises_without_the_log() -> tuple[Patch, ...]:
     original = votes.evaluate_candidate_log
 
-    def accepted_after(*arguments: Any) -> tuple[Entry, ...] | None:
+    def evaluate_candidate_log(*arguments: Any) -> tuple[Entry, ...] | None:
         return None if original(*arguments) is None else ()
 
-    return ((election_module, "evaluate_candidate_log", accepted_after),)
+    return ((election_module, "evaluate_candidate_log", evaluate_candidate_log),)
 
 
 def the_first_log_wins() -> tuple[Patch, ...]:
-    """Who has got a log in its term takes no better one."""
+    """Make a candidate that has adopted a log in this term ignore any better log."""
     original = PaxosElection._adopt_voter_log_if_better
 
-    def catch_up(self: PaxosElection, promise: Promise) -> bool:
+    def adopt_first_log(self: PaxosElection, promise: Promise) -> bool:
         term = self._state.current_term
         if getattr(self, "adopted_in", None) == term:
             return True
         self.adopted_in = term  # type: ignore[attr-defined]
         return original(self, promise)
 
-    return ((PaxosElection, "_adopt_voter_log_if_better", catch_up),)
+    return ((PaxosElection, "_adopt_voter_log_if_better", adopt_first_log),)
 
 
 def votes_counted_by_the_old_membership() -> tuple[Patch, ...]:
-    """By the one that the candidate knew when it stood, not by the one that it has learned of."""
-    original_stand = RaftElection._become_candidate
-    original_result = RaftElection._tally_votes
+    """Tally votes by the membership at the start of the campaign, ignoring any that was adopted since."""
+    original_become_candidate = RaftElection._become_candidate
+    original_tally = RaftElection._tally_votes
 
-    def stand(self: RaftElection, *, transfer: bool = False) -> None:
+    def become_candidate(self: RaftElection, *, transfer: bool = False) -> None:
         self.stood_in = self._state.membership  # type: ignore[attr-defined]
-        original_stand(self, transfer=transfer)
+        original_become_candidate(self, transfer=transfer)
 
-    def result(self: RaftElection, given: dict[NodeId, bool]) -> VoteResult:
+    def tally(self: RaftElection, received_votes: dict[NodeId, bool]) -> VoteResult:
         if isinstance(self._state.role, Candidate):
-            return joint_vote_result(tally_votes(half, given) for half in self.stood_in.voter_sets)  # type: ignore[attr-defined]
-        return original_result(self, given)
+            return joint_vote_result(
+                tally_votes(voters, received_votes) for voters in self.stood_in.voter_sets
+            )  # type: ignore[attr-defined]
+        return original_tally(self, received_votes)
 
-    return ((RaftElection, "_become_candidate", stand), (RaftElection, "_tally_votes", result))
+    return ((RaftElection, "_become_candidate", become_candidate), (RaftElection, "_tally_votes", tally))
 
 
 def marks_of_another_log_counted() -> tuple[Patch, ...]:
-    """A leader counts its disk for entries that it wrote as a candidate and has replaced since."""
+    """Let a leader count disk writes of entries that it adopted as a candidate and has since replaced."""
     original = ConsensusNode.on_persisted
 
-    def persisted(self: ConsensusNode, mark: StorageWriteId) -> bool:
-        return original(self, replace(mark, truncation_count=self._state.log.truncation_count))
+    def on_persisted(self: ConsensusNode, write_id: StorageWriteId) -> bool:
+        return original(self, replace(write_id, truncation_count=self._state.log.truncation_count))
 
-    return ((ConsensusNode, "on_persisted", persisted),)
+    return ((ConsensusNode, "on_persisted", on_persisted),)
 
 
 ALL = {

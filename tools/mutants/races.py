@@ -1,4 +1,4 @@
-"""Few random runs reach these orders of events. The seed only varies the timing and the leader."""
+"""Scenarios for races that random runs rarely reach. The seed only varies the timing and the leader."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from raftkv.state_machine.commands.operations import Put
 from tools.mutants.cluster import ScriptedCluster, bootstrap_scenario, checked_scenario, scenario
 from tools.mutants.damage import damage, expect_all_data, expect_no_leader, stop, take_snapshots, write
 
-# After this time, all starts are registered, and the leader appends nothing by itself.
+# After this time, all incarnations are registered, and the leader appends no entries without a request.
 SETTLE_MS = 2_000
 
 
 def _leader_first(cluster: ScriptedCluster) -> list[SimServer]:
-    return sorted(cluster.nodes, key=lambda each: not each.is_leader)
+    return sorted(cluster.nodes, key=lambda server: not server.is_leader)
 
 
 def _transfer_to(cluster: ScriptedCluster, target: SimServer) -> None:
@@ -29,13 +29,13 @@ def _transfer_to(cluster: ScriptedCluster, target: SimServer) -> None:
 
 @checked_scenario()
 def two_targets_of_transfers(cluster: ScriptedCluster) -> None:
-    """Two nodes without a link are told to stand in one term. Only one may get the third node's vote."""
-    leader, one, other = _leader_first(cluster)
+    """Send TimeoutNow to two disconnected nodes in one term. Only one may get the third node's vote."""
+    leader, first, second = _leader_first(cluster)
     network = cluster.network
     elections = cluster.safety_checker.election_count
-    network.cut_links([(one.name, other.name), (other.name, one.name)])
+    network.cut_links([(first.name, second.name), (second.name, first.name)])
     network.clog_links(network.outgoing_links(leader.name), cluster.world.now_ms + 50)
-    for target in (one, other):
+    for target in (first, second):
         leader.transfer_leadership(target.name, 1_000)
         cluster.wait(10)
     cluster.wait(200)
@@ -46,15 +46,15 @@ def two_targets_of_transfers(cluster: ScriptedCluster) -> None:
 
 @scenario(timing=RaftTiming(lease_ms=300.0))
 def target_takes_over_late(cluster: ScriptedCluster) -> None:
-    """A target is told to stand after the leader has given up. The old leader must not read by its lease."""
+    """Deliver TimeoutNow after the transfer has timed out. The old leader must not serve lease reads."""
     leader, target, other = _leader_first(cluster)
     network = cluster.network
-    late_ms = cluster.plan.timing.election_timeout_min_ms + 100
+    delay_ms = cluster.plan.timing.election_timeout_min_ms + 100
     cluster.put(leader, b"old")
     cluster.wait(SETTLE_MS)
-    network.clog_links([(leader.name, target.name)], cluster.world.now_ms + late_ms)
+    network.clog_links([(leader.name, target.name)], cluster.world.now_ms + delay_ms)
     leader.transfer_leadership(target.name, 1_000)
-    cluster.wait(late_ms - 1)
+    cluster.wait(delay_ms - 1)
     network.cut_links([*network.incoming_links(leader.name), (leader.name, other.name)])
     cluster.wait_until(lambda: target.is_leader, f"{target.name} doesn't take over")
     cluster.put(target, b"new")
@@ -72,7 +72,10 @@ def target_takes_over_late(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(timing=RaftTiming(lease_ms=300.0))
 def voter_enters_a_later_term(cluster: ScriptedCluster) -> None:
-    """A failed transfer brings a voter to a term that the leader doesn't hear of. Its grant stays valid."""
+    """Move a voter to a later term through a failed transfer, without the leader noticing.
+
+    The voter's lease grant must stay valid.
+    """
     leader, target, voter = _leader_first(cluster)
     network = cluster.network
     term = voter.expected_disk.hard_state.current_term
@@ -88,7 +91,10 @@ def voter_enters_a_later_term(cluster: ScriptedCluster) -> None:
 
 @checked_scenario()
 def deposed_leader_returns(cluster: ScriptedCluster) -> None:
-    """A leader that is cut off counts more time than its successor. If it leads again, that time is void."""
+    """Re-elect a leader whose cluster time ran ahead of its successor's during a partition.
+
+    The leader must discard the extra time.
+    """
     leader, *others = _leader_first(cluster)
     cluster.wait(SETTLE_MS)
     cluster.network.cut_links(cluster.network.node_links(leader.name))
@@ -101,27 +107,27 @@ def deposed_leader_returns(cluster: ScriptedCluster) -> None:
 
 @checked_scenario()
 def read_during_an_earlier_round(cluster: ScriptedCluster) -> None:
-    """A write is acknowledged during a round of heartbeats. A later read must not get that round's index."""
+    """Acknowledge a write during a heartbeat round. A later read must not get that round's read index."""
     leader, other, lagging = _leader_first(cluster)
     network = cluster.network
     replies = [(other.name, leader.name)]
     cluster.put(leader, b"old")
     cluster.wait(SETTLE_MS)
-    cut = network.cut_links([(leader.name, lagging.name)])
-    began_ms = cluster.world.now_ms
+    cut_links = network.cut_links([(leader.name, lagging.name)])
+    started_ms = cluster.world.now_ms
 
     # The reply to the entry is sent before the round begins, and arrives long before the reply to the round.
-    network.clog_links(replies, began_ms + 150)
-    written = cluster.send(leader, lambda db, until: db.execute(Put(b"k", b"new"), deadline=until))
+    network.clog_links(replies, started_ms + 150)
+    put = cluster.send(leader, lambda db, until: db.execute(Put(b"k", b"new"), deadline=until))
     cluster.wait(140)
-    network.clog_links(replies, began_ms + 200)
-    earlier = cluster.send(leader, lambda db, until: db.get(b"k", deadline=until))
-    cluster.wait_until(written.done, "the write isn't acknowledged")
-    written.result()
+    network.clog_links(replies, started_ms + 200)
+    earlier_read = cluster.send(leader, lambda db, until: db.get(b"k", deadline=until))
+    cluster.wait_until(put.done, "the write isn't acknowledged")
+    put.result()
     read = cluster.send(lagging, lambda db, until: db.get(b"k", deadline=until))
-    cluster.wait(began_ms + 199 - cluster.world.now_ms)
-    assert not earlier.done(), "the round has ended too early to show anything"
-    network.heal_links(cut)
+    cluster.wait(started_ms + 199 - cluster.world.now_ms)
+    assert not earlier_read.done(), "the round has ended too early to show anything"
+    network.heal_links(cut_links)
     cluster.wait_until(read.done, "the read doesn't end")
     item = read.result()
     assert item is not None
@@ -130,7 +136,7 @@ def read_during_an_earlier_round(cluster: ScriptedCluster) -> None:
 
 @scenario(limits=RaftLimits(max_apply_bytes=1))
 def stale_read_while_catching_up(cluster: ScriptedCluster) -> None:
-    """A follower applies what it has missed, one entry per turn. Meanwhile, it must admit its data's age."""
+    """Read from a follower that applies one missed entry per turn. It must not understate its data's age."""
     leader = cluster.leader
     follower = cluster.follower
     cluster.network.cut_links(cluster.network.node_links(follower.name))
@@ -154,13 +160,15 @@ def stale_read_while_catching_up(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(limits=RaftLimits(max_urgent_bytes=1_000))
 def small_entry_behind_large_ones(cluster: ScriptedCluster) -> None:
-    """A small entry would fit beside the heartbeats, but an earlier one is still under way in bulk. If it
-    arrives first, the followers refuse it, and entries are sent twice over links that are slow already.
+    """Write an entry that would fit on the urgent connection while an earlier entry is in flight in bulk.
+
+    If the small entry arrives first, the followers reject it, and entries are resent over links that are
+    already slow.
     """
     leader = cluster.leader
     network = cluster.network
     store = leader.machine.store
-    refused = network.append_rejections.total()
+    rejection_count = network.append_rejections.total()
     revision = store.revision
     network.limit_bandwidth(network.links, bytes_per_ms=50.0)
     for size in (1_100, 700):
@@ -169,31 +177,35 @@ def small_entry_behind_large_ones(cluster: ScriptedCluster) -> None:
     cluster.wait_until(lambda: store.revision > revision, "the large entry isn't committed")
     leader.put(b"k", b"small", 5_000)
     cluster.wait(500)
-    assert network.append_rejections.total() == refused, "entries overtook earlier ones on a slow link"
+    assert network.append_rejections.total() == rejection_count, (
+        "entries overtook earlier ones on a slow link"
+    )
     assert store.revision == revision + 3
 
 
 @checked_scenario(limits=RaftLimits(max_urgent_bytes=1_000))
 def bulk_entry_behind_an_urgent_one(cluster: ScriptedCluster) -> None:
-    """A second entry no longer fits beside the heartbeats. In bulk, it would arrive before the first."""
+    """Write a second entry that exceeds the urgent limit. If sent in bulk, it would overtake the first."""
     leader = cluster.leader
     network = cluster.network
     cluster.wait(SETTLE_MS)
     store = leader.machine.store
-    refused = network.append_rejections.total()
+    rejection_count = network.append_rejections.total()
     revision = store.revision
     network.limit_bandwidth(network.links, bytes_per_ms=10.0)
     for size in (700, 350):
         leader.put(b"k", bytes(size), 5_000)
         cluster.wait(5)
     cluster.wait(500)
-    assert network.append_rejections.total() == refused, "entries overtook earlier ones on a slow link"
+    assert network.append_rejections.total() == rejection_count, (
+        "entries overtook earlier ones on a slow link"
+    )
     assert store.revision == revision + 2
 
 
 @checked_scenario()
 def one_disk_is_full(cluster: ScriptedCluster) -> None:
-    """A majority has space, so even the node with the full disk must accept writes."""
+    """Fill one follower's disk. A majority has space, so even that follower must accept writes."""
     full = cluster.follower
     full.files.fill_disk(1_000)
     cluster.wait(SETTLE_MS)
@@ -202,7 +214,7 @@ def one_disk_is_full(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(spare_count=1)
 def membership_change_is_cut(cluster: ScriptedCluster) -> None:
-    """Only a deposed leader has a change of members. When its log is cut, it must undo the change."""
+    """Append a membership change only on a deposed leader. Truncating its log must undo the change."""
     leader, *others = _leader_first(cluster)
     node = leader.consensus
     spare = cluster.plan.server_names[-1]
@@ -222,7 +234,7 @@ def membership_change_is_cut(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(spare_count=1)
 def candidate_learns_of_a_new_voter(cluster: ScriptedCluster) -> None:
-    """With Paxos, a vote tells a candidate that there are four voters now. Two votes are no longer enough."""
+    """Let a Paxos candidate learn of a fourth voter from a promise. Two votes must no longer be enough."""
     leader, _, lagging = _leader_first(cluster)
     spare = cluster.servers[cluster.plan.server_names[-1]]
     cluster.wait(SETTLE_MS)
@@ -244,7 +256,7 @@ def candidate_learns_of_a_new_voter(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(size=5)
 def best_log_arrives_second(cluster: ScriptedCluster) -> None:
-    """A Paxos candidate adopts a log from its first promise. Only the second has all committed entries."""
+    """Let a Paxos candidate adopt its first promise's log. Only the second has all committed entries."""
     leader, other, up_to_date, lagging, candidate = _leader_first(cluster)
     cluster.wait(SETTLE_MS)
     stop(cluster, candidate)
@@ -266,20 +278,20 @@ def best_log_arrives_second(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(size=5, replaces_members=True, outage_ms=10.0, request_timeout_ms=5_000.0)
 def replaced_member_leads(cluster: ScriptedCluster) -> None:
-    """A member was down while another got a new data directory. It must accept that one as its leader."""
-    _, replaced, away, *_ = _leader_first(cluster)
+    """Replace a member's data directory while another member is down, which must then accept it as leader."""
+    _, replaced, offline, *_ = _leader_first(cluster)
     operator = cluster.faults.member_replacer
-    stop(cluster, replaced, away)
+    stop(cluster, replaced, offline)
     operator.start_replacement(replaced)
     cluster.wait_until(lambda: operator.server_being_replaced is None, f"{replaced.name} isn't replaced")
     _transfer_to(cluster, replaced)
     cluster.start()
-    assert replaced.is_leader, f"{away.name} has needed another leader"
+    assert replaced.is_leader, f"{offline.name} has needed another leader"
 
 
 @checked_scenario()
 def follower_disk_is_rolled_back(cluster: ScriptedCluster) -> None:
-    """A follower gets a disk copy made since its last start. Only its acknowledgements reveal the loss."""
+    """Roll a follower's disk back to a copy made since startup. Only its acknowledgements reveal the loss."""
     leader, follower, other = _leader_first(cluster)
     cluster.wait(SETTLE_MS)
     old_disk = follower.copy_disk()
@@ -298,10 +310,10 @@ def follower_disk_is_rolled_back(cluster: ScriptedCluster) -> None:
 
 @bootstrap_scenario
 def disk_is_lost_during_the_creation(cluster: ScriptedCluster) -> None:
-    """An initial member loses its disk while the first entries are on their way. It must not accept them."""
-    creator, emptied, other = cluster.nodes
+    """Wipe an initial member's disk while the first entries are in flight. It must not accept them."""
+    creator, wiped, other = cluster.nodes
     network = cluster.network
-    link = network.links[creator.name, emptied.name]
+    link = network.links[creator.name, wiped.name]
 
     def delay_first_entries() -> None:
         network.clog_links(network.outgoing_links(creator.name), cluster.world.now_ms + 100)
@@ -309,17 +321,17 @@ def disk_is_lost_during_the_creation(cluster: ScriptedCluster) -> None:
     with patch.object(cluster.faults.disk_replacements, "on_log_created", delay_first_entries):
         cluster.heal_servers(cluster.nodes)
         cluster.wait_until(lambda: link.clogged_until_ms > 0, "the cluster isn't created")
-    assert emptied.expected_disk.is_blank, f"{emptied.name} has already joined"
-    emptied.kill()
-    emptied.replace_disk(None, is_detectable_by_all=True)
-    emptied.start()
-    cluster.wait_until(lambda: not emptied.is_up, f"{emptied.name} isn't rejected")
+    assert wiped.expected_disk.is_blank, f"{wiped.name} has already joined"
+    wiped.kill()
+    wiped.replace_disk(None, is_detectable_by_all=True)
+    wiped.start()
+    cluster.wait_until(lambda: not wiped.is_up, f"{wiped.name} isn't rejected")
     cluster.run_until_converged([creator, other])
 
 
 @checked_scenario()
 def leader_is_removed(cluster: ScriptedCluster) -> None:
-    """One of the remaining members must take over at once."""
+    """Remove the leader. One of the remaining members must take over immediately."""
     leader, *others = _leader_first(cluster)
     write(cluster, range(2))
     change = RemoveMember(leader.name)
@@ -328,22 +340,24 @@ def leader_is_removed(cluster: ScriptedCluster) -> None:
     )
     cluster.wait(cluster.plan.timing.election_timeout_min_ms / 2)
     assert not leader.is_leader, f"{leader.name} is removed, but still leads"
-    assert any(each.is_leader for each in others), f"no member has taken over from {leader.name}"
+    assert any(server.is_leader for server in others), f"no member has taken over from {leader.name}"
     expect_all_data(cluster, others, 1)
 
 
 @checked_scenario()
 def leader_can_only_send(cluster: ScriptedCluster) -> None:
-    """The heartbeats of a leader that receives nothing would keep the others from electing a new one."""
+    """Cut the leader's incoming links. It must step down, or its heartbeats would prevent an election."""
     leader, *others = _leader_first(cluster)
     cluster.network.cut_links(cluster.network.incoming_links(leader.name))
-    cluster.wait_until(lambda: any(each.is_leader for each in others), f"no member replaces {leader.name}")
+    cluster.wait_until(
+        lambda: any(server.is_leader for server in others), f"no member replaces {leader.name}"
+    )
     cluster.put(others[0], b"new")
 
 
 @checked_scenario()
 def newest_snapshot_is_damaged(cluster: ScriptedCluster) -> None:
-    """A node that starts must use its older snapshot, and the log after it."""
+    """Corrupt a node's newest snapshot. The node must start from its older snapshot and the log after it."""
     follower = cluster.follower
     for numbers in (range(2), range(2, 4)):
         write(cluster, numbers)
@@ -356,7 +370,7 @@ def newest_snapshot_is_damaged(cluster: ScriptedCluster) -> None:
 
 
 def _leave_behind(cluster: ScriptedCluster, follower: SimServer) -> None:
-    """The leader loses its connection to ``follower``, and compacts its log. Then the network heals."""
+    """Partition ``follower``, compact the leader's log, and heal the network."""
     leader = cluster.leader
     network = cluster.network
     network.cut_links(network.node_links(follower.name))
@@ -368,29 +382,35 @@ def _leave_behind(cluster: ScriptedCluster, follower: SimServer) -> None:
 
 @checked_scenario()
 def snapshot_after_a_needless_one(cluster: ScriptedCluster) -> None:
-    """Late entries make a snapshot needless while it is received. It must not replace the next one."""
+    """Make an incoming snapshot redundant with late entries. It must not be installed instead of the next."""
     cluster.wait(SETTLE_MS)
     follower = cluster.follower
     network = cluster.network
     deliver = network.deliver
     probes = cluster.world.probes
-    late: list[Envelope] = []
+    delayed: list[Envelope] = []
 
     def delay_entries(receiver: NodeId, frame: Sequence[Envelope]) -> None:
-        for each in frame:
-            if receiver == follower.name and isinstance(each.message, AppendEntries) and each.message.entries:
-                late.append(each)
+        for envelope in frame:
+            if (
+                receiver == follower.name
+                and isinstance(envelope.message, AppendEntries)
+                and envelope.message.entries
+            ):
+                delayed.append(envelope)
             else:
-                deliver(receiver, [each])
+                deliver(receiver, [envelope])
 
     with patch.object(network, "deliver", delay_entries):
         write(cluster, range(3))
         _leave_behind(cluster, follower)
         follower.extra_fsync_delay_ms = 100.0
-        peers = follower.peer_transport
-        assert peers is not None
-        cluster.wait_until(lambda: bool(peers._incoming_snapshots), f"{follower.name} is offered no snapshot")
-    deliver(follower.name, late)
+        transport = follower.peer_transport
+        assert transport is not None
+        cluster.wait_until(
+            lambda: bool(transport._incoming_snapshots), f"{follower.name} is offered no snapshot"
+        )
+    deliver(follower.name, delayed)
     follower.extra_fsync_delay_ms = 0.0
     cluster.wait(1_000)
     assert not follower.installed_snapshot_count, "the first snapshot was needed"

@@ -1,7 +1,7 @@
-"""Mutants of the rule for refusals, for ``table.py``, and the simulated program that notices them.
+"""Mutants of how clients retry rejections, for ``table.py``, and the simulated program that detects them.
 
-The program has one process for each kind of thing that lasts. None of them may end with a refusal once it has
-done some work, and all must work again after the faults.
+The program has one process for each type of long-running operation. Once an operation has done some work, a
+rejection must not terminate it, and all operations must resume after the faults.
 """
 
 from __future__ import annotations
@@ -76,12 +76,12 @@ async def _feed(client: AsyncClient) -> NoReturn:
 
 
 async def everything_that_lasts(sim: Sim) -> None:
-    # These parts haven't worked since the end of the faults.
+    # The operations that haven't done any work since the faults ended.
     idle: set[str] = set()
     faults = sim._run.faults
 
     async def run(
-        client: AsyncClient, name: str, part: Callable[[AsyncClient, Work], Awaitable[None]]
+        client: AsyncClient, name: str, operation: Callable[[AsyncClient, Work], Awaitable[None]]
     ) -> None:
         has_worked = False
 
@@ -92,21 +92,21 @@ async def everything_that_lasts(sim: Sim) -> None:
                 idle.discard(name)
 
         try:
-            await part(client, work)
+            await operation(client, work)
         except (PermissionDenied, Unauthenticated):
             assert not has_worked, "it has given up after a refusal"
             raise
 
     sim.process("feeder", _feed)
-    for part in (_view, _watch, _worker, _schedule, _campaign, _registration, _partitions):
-        name = part.__name__.removeprefix("_")
+    for operation in (_view, _watch, _worker, _schedule, _campaign, _registration, _partitions):
+        name = operation.__name__.removeprefix("_")
         idle.add(name)
-        sim.process(name, run, name, part)
+        sim.process(name, run, name, operation)
     sim.eventually(lambda: not idle)
 
 
 def all_are_refused(seed: int) -> SimulationReport:
-    """Each process is refused for a while, after it has started. There are no other faults."""
+    """Reject each process's requests for a while after its startup, without any other faults."""
 
     @simulate(replay=f"{seed}:none", duration=10)
     async def test(sim: Sim) -> None:
@@ -117,8 +117,8 @@ def all_are_refused(seed: int) -> SimulationReport:
 
     try:
         test()
-    except SimulationFailed as failed:
-        return SimulationReport(seed, str(failed).splitlines()[1].strip(), "", 0, 0.0, {}, 3)
+    except SimulationFailed as error:
+        return SimulationReport(seed, str(error).splitlines()[1].strip(), "", 0, 0.0, {}, 3)
     return SimulationReport(seed, None, "", 0, 0.0, {}, 3)
 
 
@@ -130,7 +130,7 @@ def _refusals_are_final() -> Patch:
 
 
 def _refusals_freeze() -> Patch:
-    """After a refusal, there is no error, but no further attempt either."""
+    """Neither raise nor retry after a rejection."""
     original = RetryState.record_failure
     return (
         RetryState,

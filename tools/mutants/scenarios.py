@@ -1,4 +1,4 @@
-"""Situations that random runs never reach. The seed only varies the timing and the leader."""
+"""Scenarios that random runs never reach. The seed only varies the timing and the leader."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MINUTE_MS = 60_000
 
 @scenario(snapshots=replace(PLAN.snapshots, trigger_bytes=2_000), limits=RaftLimits(max_inflight_bytes=1_000))
 def slow_follower(cluster: ScriptedCluster) -> None:
-    """For a while, clients write more than a follower's link carries. It must catch up from the log."""
+    """Briefly write more than a follower's link can carry. The follower must catch up from the log."""
     leader = cluster.leader
     follower = cluster.follower
     cluster.network.limit_bandwidth(cluster.network.node_links(follower.name), bytes_per_ms=10.0)
@@ -43,7 +43,7 @@ def slow_follower(cluster: ScriptedCluster) -> None:
 
 @scenario(snapshots=replace(PLAN.snapshots, trigger_bytes=300, chunk_delay_ms=300.0))
 def slow_snapshot(cluster: ScriptedCluster) -> None:
-    """While one snapshot is sent, the leader takes several more. The follower must catch up all the same."""
+    """Make the leader take several snapshots while it sends one. The follower must still catch up."""
     leader = cluster.leader
     follower = cluster.follower
     follower.kill()
@@ -62,28 +62,31 @@ def slow_snapshot(cluster: ScriptedCluster) -> None:
 
 @scenario(limits=RaftLimits(max_pending_bytes=1_000))
 def large_values_for_a_full_leader(cluster: ScriptedCluster) -> None:
-    """All nodes get a large value at once, and the leader has room for one. None may wait for seconds."""
+    """Write a large value on all nodes concurrently, while the leader only has capacity for one.
+
+    No write may wait for seconds.
+    """
     value = bytes(1 << 20)
-    began_ms = cluster.world.now_ms
+    started_ms = cluster.world.now_ms
     puts = [
-        cluster.send(each, lambda db, until: db.execute(Put(b"k", value), deadline=until))
-        for each in cluster.nodes
+        cluster.send(server, lambda db, until: db.execute(Put(b"k", value), deadline=until))
+        for server in cluster.nodes
     ]
-    cluster.wait_until(lambda: all(each.done() for each in puts), "a put doesn't end")
-    took_ms = cluster.world.now_ms - began_ms
+    cluster.wait_until(lambda: all(put.done() for put in puts), "a put doesn't end")
+    took_ms = cluster.world.now_ms - started_ms
     assert took_ms < 1_000, f"three puts took {took_ms:.0f} ms"
-    assert [each.exception() for each in puts] == [None] * 3
+    assert [put.exception() for put in puts] == [None] * 3
 
 
 @scenario()
 def transfer_to_unreachable_member(cluster: ScriptedCluster) -> None:
-    """The transfer must be rejected, and must not delay writes."""
+    """Check that a transfer to an unreachable member is rejected, and doesn't delay writes."""
     leader = cluster.leader
     target = cluster.follower.name
     timing = cluster.plan.timing
     cluster.network.cut_links(cluster.network.node_links(target))
     cluster.wait(timing.election_timeout_max_ms)
-    began_ms = cluster.world.now_ms
+    started_ms = cluster.world.now_ms
     transfer = cluster.send(
         leader, lambda db, deadline: db.node_interface.transfer_leadership(target, deadline)
     )
@@ -91,7 +94,7 @@ def transfer_to_unreachable_member(cluster: ScriptedCluster) -> None:
     cluster.put(leader, b"meanwhile")
     cluster.wait_until(transfer.done, "the transfer doesn't end")
     error = transfer.exception()
-    took_ms = cluster.world.now_ms - began_ms
+    took_ms = cluster.world.now_ms - started_ms
     assert took_ms < timing.heartbeat_ms, f"a transfer to {target} delayed a write by {took_ms:.0f} ms"
     assert isinstance(error, NoSuccessor), f"a transfer to {target} ended with {error!r}"
 
@@ -99,17 +102,19 @@ def transfer_to_unreachable_member(cluster: ScriptedCluster) -> None:
 # NB: with the usual intervals, an hour would take too many events.
 @scenario(timing=RaftTiming(20_000.0, 60_000.0, 120_000.0), intervals=TaskIntervals(60.0, 60.0, 60.0))
 def too_many_idempotency_keys(cluster: ScriptedCluster) -> None:
-    """Other clients fill the table. A key must be valid for its hour, and then make room."""
+    """Fill the idempotency table. A key must stay valid for its full hour, and then be evicted."""
     with patch.object(idempotency_keys, "MAX_BYTES", 2_000):
-        first = cluster.put(cluster.leader, b"once", "first")
+        first_revision = cluster.put(cluster.leader, b"once", "first")
         accepted = 0
         with suppress(TooManyIdempotencyKeys):
             while accepted < 20:
                 cluster.put(cluster.leader, b"other", f"other-{accepted}")
                 accepted += 1
         cluster.wait(59 * MINUTE_MS)
-        again = cluster.put(cluster.follower, b"once", "first")
-        assert again == first, f"a write was applied at revision {first}, and its retry at {again}"
+        retry_revision = cluster.put(cluster.follower, b"once", "first")
+        assert retry_revision == first_revision, (
+            f"a write was applied at revision {first_revision}, and its retry at {retry_revision}"
+        )
         assert accepted < 20, "a full table accepts new idempotency keys"
         cluster.wait(2 * MINUTE_MS)
         cluster.put(cluster.leader, b"later", "later")
@@ -117,10 +122,11 @@ def too_many_idempotency_keys(cluster: ScriptedCluster) -> None:
 
 @scenario()
 def too_many_keys_of_a_lease(cluster: ScriptedCluster) -> None:
-    """A client attaches keys until that is rejected. The end of the lease must not delete more."""
+    """Attach keys to a lease until that is rejected. Revoking it must delete no more keys than the limit."""
     leader = cluster.leader
-    most = max_keys_per_lease(SHORT_COMMAND_COST)
-    leader.machine.work_limit, step = SHORT_COMMAND_COST, most // 10
+    max_keys = max_keys_per_lease(SHORT_COMMAND_COST)
+    leader.machine.work_limit = SHORT_COMMAND_COST
+    step = max_keys // 10
     lease = cluster.call(
         leader, lambda db, deadline: db.execute(GrantLease(0, MINUTE_MS), deadline=deadline)
     ).lease
@@ -130,22 +136,22 @@ def too_many_keys_of_a_lease(cluster: ScriptedCluster) -> None:
         cluster.call(leader, lambda db, deadline: db.execute(command, deadline=deadline))
 
     with suppress(WorkBudgetExceeded):
-        for first in range(0, 2 * most, step):
+        for first in range(0, 2 * max_keys, step):
             attach(range(first, first + step))
     revoked = cluster.call(leader, lambda db, deadline: db.execute(RevokeLease(lease), deadline=deadline))
-    assert revoked.deleted == most, f"a lease ends with {revoked.deleted} keys at one revision"
+    assert revoked.deleted == max_keys, f"a lease ends with {revoked.deleted} keys at one revision"
 
 
 @scenario()
 def second_process_on_a_copy(cluster: ScriptedCluster) -> None:
-    """A copy is started at the address of a paused member. It must exit, and the member must continue."""
+    """Start a copy of a paused member at its address. The copy must exit, and the member must continue."""
     member = cluster.follower
     name = cluster.follower.name
     member.kill()
     copy = SimServer(name, member.context, member.simulation, member.servers, ExpectedDiskState([]))
     copy.files.replace_all_files(member.files.copy_durable_files())
     cluster.start()
-    cluster.wait(1_000)  # the start is registered
+    cluster.wait(1_000)  # until the incarnation is registered
     member.pause()
     for other in cluster.nodes:
         if other is not member:
@@ -166,12 +172,12 @@ def second_process_on_a_copy(cluster: ScriptedCluster) -> None:
 
 
 def _back_up(cluster: ScriptedCluster) -> Callable[[SimServer], None]:
-    """Take a backup. Returns a function that stops a node, and restores the backup to a new disk of it."""
+    """Take a backup, and return a function that kills a node and restores the backup to a new disk for it."""
     leader = cluster.leader
     assert leader.node is not None
-    last = leader.node.replica.node.log.snapshot_meta_at(leader.node.replica.last_applied)
+    last_entry = leader.node.replica.node.log.snapshot_meta_at(leader.node.replica.last_applied)
     chunks = list(convert_for_new_cluster(leader.machine.export(), leader.machine.store.revision + 1_000))
-    write = partial(write_restored_data, last_entry=last, cluster_ids=(leader.node.service.cluster_id,))
+    write = partial(write_restored_data, last_entry=last_entry, cluster_ids=(leader.node.service.cluster_id,))
 
     def restore(server: SimServer) -> None:
         disk = SimFileSystem(cluster.world.random)
@@ -185,38 +191,38 @@ def _back_up(cluster: ScriptedCluster) -> Callable[[SimServer], None]:
 
 @scenario()
 def restore_of_different_backups(cluster: ScriptedCluster) -> None:
-    """The initial members must wait, and say why, until all have the same backup."""
+    """Check that the initial members wait, and report why, until all have restored the same backup."""
     cluster.put(cluster.leader, b"older")
     restore_older = _back_up(cluster)
     cluster.put(cluster.leader, b"newer")
     restore_newer = _back_up(cluster)
-    odd = cluster.world.random.choice(cluster.nodes)
+    mismatched = cluster.world.random.choice(cluster.nodes)
     for server in cluster.nodes:
-        (restore_older if server is odd else restore_newer)(server)
+        (restore_older if server is mismatched else restore_newer)(server)
     cluster.heal_servers(cluster.nodes)
     for _ in range(500):
         cluster.wait(10)
-        assert not any(each.is_listening for each in cluster.nodes), (
+        assert not any(node.is_listening for node in cluster.nodes), (
             "a cluster is created from different backups"
         )
-    assert odd.bootstrap is not None
-    assert all("restored data differs" in reason for reason in odd.bootstrap.waiting_for.values())
-    restore_newer(odd)
+    assert mismatched.bootstrap is not None
+    assert all("restored data differs" in reason for reason in mismatched.bootstrap.waiting_for.values())
+    restore_newer(mismatched)
     cluster.start()
-    cluster.put(odd, b"restored")
+    cluster.put(mismatched, b"restored")
 
 
 @scenario()
 def revision_from_before_a_restore(cluster: ScriptedCluster) -> None:
-    """A client has seen a write that the backup lacks. It must not get older data for that revision."""
+    """Read at the revision of a write that the restored backup lacks. The read must not return older data."""
     cluster.put(cluster.leader, b"in the backup")
     restore = _back_up(cluster)
-    seen = Consistency(min_revision=cluster.put(cluster.leader, b"lost"))
+    consistency = Consistency(min_revision=cluster.put(cluster.leader, b"lost"))
     for server in cluster.nodes:
         restore(server)
     cluster.start()
     with suppress(RevisionCompacted):
         item = cluster.call(
-            cluster.follower, lambda db, until: db.get(b"k", deadline=until, consistency=seen)
+            cluster.follower, lambda db, until: db.get(b"k", deadline=until, consistency=consistency)
         )
-        raise AssertionError(f"a client that has seen revision {seen.min_revision} reads {item}")
+        raise AssertionError(f"a client that has seen revision {consistency.min_revision} reads {item}")

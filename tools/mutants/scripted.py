@@ -34,11 +34,11 @@ def _nothing(*_: object) -> None:
 def _unreachable_target_accepted() -> Patch:
     original = LeaderTransferHandler._find_rejection_reason
 
-    def objection(self: LeaderTransferHandler, leader: Leader, target: NodeId) -> str:
+    def find_rejection_reason(self: LeaderTransferHandler, leader: Leader, target: NodeId) -> str:
         reason = original(self, leader, target)
         return "" if reason.endswith("not reachable") else reason
 
-    return LeaderTransferHandler, "_find_rejection_reason", objection
+    return LeaderTransferHandler, "_find_rejection_reason", find_rejection_reason
 
 
 def _forwarded_dropped() -> Patch:
@@ -56,26 +56,26 @@ def _forwarded_dropped() -> Patch:
 def _oldest_evicted() -> Patch:
     original = IdempotencyTable.admit_write
 
-    def look_up(self: IdempotencyTable, key: str, time_ms: int) -> StoredResult | None:
-        while isinstance(known := original(self, key, time_ms), RejectionReason):
+    def admit_write(self: IdempotencyTable, key: str, time_ms: int) -> StoredResult | None:
+        while isinstance(result := original(self, key, time_ms), RejectionReason):
             self._evict_expired(self.export_results()[0][1].time_ms + RETENTION_MS)
-        return known
+        return result
 
-    return IdempotencyTable, "admit_write", look_up
+    return IdempotencyTable, "admit_write", admit_write
 
 
 def _any_checksum(
-    own: InitialMemberMessage, answers: Mapping[NodeId, InitialMemberMessage | str]
+    local: InitialMemberMessage, responses: Mapping[NodeId, InitialMemberMessage | str]
 ) -> dict[NodeId, str]:
-    same = {
-        node: answer if isinstance(answer, str) else replace(answer, checksum=own.checksum)
-        for node, answer in answers.items()
+    with_local_checksum = {
+        node: response if isinstance(response, str) else replace(response, checksum=local.checksum)
+        for node, response in responses.items()
     }
-    return find_blocking_members(own, same)
+    return find_blocking_members(local, with_local_checksum)
 
 
 def _by_number_alone(known: Incarnation, claimed: Incarnation, *earlier: Mapping[int, str]) -> str:
-    """Two starts of a directory with the same number count as one."""
+    """Treat two incarnations of a data directory as identical if they have the same number."""
     if (known.directory_id, known.number) == (claimed.directory_id, claimed.number):
         return ""
     return find_incarnation_conflict(known, claimed, *earlier)
@@ -120,15 +120,16 @@ ALL = (
     Mutant(
         "a second process on a copy is accepted",
         tuple(
-            (each, "find_incarnation_conflict", _by_number_alone)
-            for each in (membership_module, hello_module, peers_module)
+            (module, "find_incarnation_conflict", _by_number_alone)
+            for module in (membership_module, hello_module, peers_module)
         ),
         scenario=scenarios.second_process_on_a_copy,
     ),
     Mutant(
         "revisions from before a restore are accepted",
         tuple(
-            (each, "reject_pre_restore_revision", _nothing) for each in (consistency_module, database_module)
+            (module, "reject_pre_restore_revision", _nothing)
+            for module in (consistency_module, database_module)
         ),
         scenario=scenarios.revision_from_before_a_restore,
     ),

@@ -1,6 +1,6 @@
 """Mutants of ``--add-self``, and their scenarios, for ``table.py``.
 
-The new node uses the real client, and the members answer it with the real REST API.
+The new node uses the real client, and the members serve the real REST API.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftkv.sim.world.sockets import SocketNetwork
 from tools.mutants.cluster import PLAN, CheckedCluster, Scenario, Script, ScriptedCluster
 from tools.mutants.mutant import Mutant
 
-# A node that may add itself has done so after this time.
+# Enough time for a node to add itself, if it is allowed to.
 _ENOUGH_MS = 20_000.0
 
 
@@ -45,11 +45,11 @@ class _CheckedRestCluster(_RestCluster, CheckedCluster):
     pass
 
 
-def _scenario(kind: type[_RestCluster], plan: SimulationPlan) -> Callable[[Script], Scenario]:
-    def play(script: Script, seed: int) -> SimulationReport:
-        return run_and_report(kind(seed, plan, script, ("raft", "paxos", "mixed")[seed % 3]))
+def _scenario(cluster_cls: type[_RestCluster], plan: SimulationPlan) -> Callable[[Script], Scenario]:
+    def run(script: Script, seed: int) -> SimulationReport:
+        return run_and_report(cluster_cls(seed, plan, script, ("raft", "paxos", "mixed")[seed % 3]))
 
-    return lambda script: partial(play, script)
+    return lambda script: partial(run, script)
 
 
 def _start_at_a_new_address(server: SimServer) -> None:
@@ -63,15 +63,13 @@ def _until_voter(cluster: ScriptedCluster, server: SimServer) -> None:
         node = server.consensus
         return node is not None and server.name in node.membership.voters and not node.membership.is_joint
 
-    everyone = list(cluster.servers.values())
-    cluster.run_until(
-        _ENOUGH_MS, lambda: is_voter() and cluster.has_converged(everyone), everyone, "no voter"
-    )
+    servers = list(cluster.servers.values())
+    cluster.run_until(_ENOUGH_MS, lambda: is_voter() and cluster.has_converged(servers), servers, "no voter")
 
 
 @_scenario(_CheckedRestCluster, PLAN)
 def machine_is_lost(cluster: ScriptedCluster) -> None:
-    """The successor of a member waits for a quorum, and then takes its place."""
+    """Check that the replacement for a lost member waits for a quorum, and then becomes a voter."""
     lost, other, survivor = cluster.world.random.sample(cluster.nodes, 3)
     revision = cluster.put(survivor, b"kept")
     other.kill()
@@ -90,19 +88,19 @@ def machine_is_lost(cluster: ScriptedCluster) -> None:
 
 @_scenario(_RestCluster, replace(PLAN, spare_count=1))
 def cluster_is_created_anew(cluster: ScriptedCluster) -> None:
-    """A node finds a cluster that has no quorum to add it. Then all members begin with empty disks."""
-    new = cluster.servers[NodeId("n4")]
+    """Let a new node find a cluster that has no quorum to add it, then restart all members on empty disks."""
+    new_server = cluster.servers[NodeId("n4")]
     for server in cluster.nodes[1:]:
         server.kill()
-    _start_at_a_new_address(new)
-    cluster.wait_until(lambda: new.is_listening, "the new node doesn't start")
+    _start_at_a_new_address(new_server)
+    cluster.wait_until(lambda: new_server.is_listening, "the new node doesn't start")
     cluster.wait(cluster.world.random.uniform(0, 3_000))
     for server in cluster.nodes:
         server.kill()
         server.replace_disk(None, is_detectable_by_all=False)
     cluster.heal_servers(cluster.nodes)
-    _until_voter(cluster, new)
-    assert new.process_number == 1, "the node was restarted"
+    _until_voter(cluster, new_server)
+    assert new_server.process_number == 1, "the node was restarted"
 
 
 ALL = (

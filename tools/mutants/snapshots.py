@@ -25,7 +25,7 @@ Patch = tuple[Any, str, Any]
 
 
 def installed_before_durable() -> Patch:
-    """The node is told when all pieces are here; the file gets durable later."""
+    """Install a snapshot as soon as all chunks have arrived, before its file is durable."""
 
     async def finish(self: _IncomingSnapshot) -> None:
         self._reject_if_aborted_or_stale()
@@ -36,7 +36,7 @@ def installed_before_durable() -> Patch:
 
 
 def older_one_cannot_be_used() -> Patch:
-    """Segments go that only the newest snapshot covers."""
+    """Prune the WAL up to the newest snapshot, which makes the older snapshot unusable."""
 
     def compute_wal_prune_index(
         self: SnapshotPolicy, retained: Sequence[SnapshotMeta], compactable: Index
@@ -56,30 +56,30 @@ def only_the_newest_kept() -> Patch:
 
 
 def sessions_left_out() -> Patch:
-    def rows(self: BatchDeduplicator) -> list[list[Any]]:
+    def export_rows(self: BatchDeduplicator) -> list[list[Any]]:
         return []
 
-    return BatchDeduplicator, "export_rows", rows
+    return BatchDeduplicator, "export_rows", export_rows
 
 
 def later_writes_exported() -> Patch:
-    """No copy on write."""
+    """Disable copy-on-write, so that a snapshot includes later writes."""
 
-    def keep(self: StoreSnapshot, key: bytes, row: bytes) -> None:
+    def retain_row(self: StoreSnapshot, key: bytes, row: bytes) -> None:
         pass
 
-    return StoreSnapshot, "retain_row", keep
+    return StoreSnapshot, "retain_row", retain_row
 
 
 def suffix_truncated() -> Patch:
-    """A snapshot that the log agrees with cuts what follows it (L12)."""
+    """Truncate the entries after a received snapshot even if the log matches the snapshot (L12)."""
 
     def on_install(self: FollowerHandler, sender: NodeId, message: InstallSnapshot) -> None:
-        core = self._state
+        state = self._state
         meta = message.meta
-        if meta.index > core.commit_index:
-            core.install_snapshot(meta, message.membership)
-        core.send_when_durable(sender, AppendEntriesReply(meta.index))
+        if meta.index > state.commit_index:
+            state.install_snapshot(meta, message.membership)
+        state.send_when_durable(sender, AppendEntriesReply(meta.index))
 
     return FollowerHandler, "on_install_snapshot", on_install
 
@@ -103,18 +103,18 @@ class _Nothing:
 
 
 def applied_ignored() -> Patch:
-    """A start applies what the log holds, whatever the snapshot had of it."""
+    """Reapply the whole log at startup, including the entries that the snapshot covers."""
     original = ConsensusNode.__init__
 
-    def init(self: ConsensusNode, *positional: Any, **named: Any) -> None:
-        named["last_applied"] = None
-        original(self, *positional, **named)
+    def init(self: ConsensusNode, *args: Any, **kwargs: Any) -> None:
+        kwargs["last_applied"] = None
+        original(self, *args, **kwargs)
 
     return ConsensusNode, "__init__", init
 
 
 def compacted_beyond() -> Patch:
-    """All that is applied is forgotten, not only what the snapshot covers."""
+    """Compact all applied entries, instead of only those that the snapshot covers."""
 
     original = ConsensusNode.compact
 
@@ -125,7 +125,7 @@ def compacted_beyond() -> Patch:
 
 
 def named_too_late() -> Patch:
-    """A snapshot is said to cover what is committed, and holds what is applied."""
+    """Label a snapshot with the commit index, although it only covers the applied entries."""
 
     def capture(self: Replica) -> tuple[SnapshotMeta, SnapshotChunkStream]:
         return self.node.log.snapshot_meta_at(self.node.commit_index), self._machine.export()
@@ -134,50 +134,51 @@ def named_too_late() -> Patch:
 
 
 def stale_one_used() -> Patch:
-    """What came and wasn't installed is kept, and used for the next that is."""
+    """Retain a snapshot that was received but not installed, and install it instead of the next snapshot."""
     original = Replica.apply
 
     def apply(self: Replica, ready: Ready) -> Any:
-        came = self._restorers_by_snapshot
-        if ready.installed_snapshot is not None and came:
-            self._restorers_by_snapshot = {ready.installed_snapshot: next(iter(came.values()))}
-        answers = original(self, ready)
+        restorers = self._restorers_by_snapshot
+        if ready.installed_snapshot is not None and restorers:
+            self._restorers_by_snapshot = {ready.installed_snapshot: next(iter(restorers.values()))}
+        result = original(self, ready)
         if ready.installed_snapshot is None:
-            self._restorers_by_snapshot = came
-        return answers
+            self._restorers_by_snapshot = restorers
+        return result
 
     return Replica, "apply", apply
 
 
 def damage_not_noticed() -> Patch:
-    """A start takes the newest snapshot for whole without having read it."""
+    """Assume at startup that the newest snapshot is intact, without verifying it."""
 
-    def check_path(self: SnapshotStore, path: Any) -> SnapshotMeta:
+    def verify_path(self: SnapshotStore, path: Any) -> SnapshotMeta:
         with self.open_path(path) as reader:
             return reader.meta
 
-    return SnapshotStore, "verify_path", check_path
+    return SnapshotStore, "verify_path", verify_path
 
 
 def boundary_not_written() -> Patch:
-    """An installed snapshot replaces the log in memory only."""
+    """Replace the log only in memory when installing a snapshot."""
     original = RaftState.take_storage_write
 
     def take_write(self: RaftState) -> Any:
-        kept, self.ready.installed_snapshot = self.ready.installed_snapshot, None
-        taken = original(self)
-        self.ready.installed_snapshot = kept
-        return taken
+        installed_snapshot = self.ready.installed_snapshot
+        self.ready.installed_snapshot = None
+        result = original(self)
+        self.ready.installed_snapshot = installed_snapshot
+        return result
 
     return RaftState, "take_storage_write", take_write
 
 
 def pieces_of_two() -> Patch:
-    """Two snapshots of one position are written to one temporary file."""
+    """Write two snapshots of the same log position to the same temporary file."""
     original = SnapshotStore.create_writer
 
-    def begin(self: SnapshotStore, meta: SnapshotMeta, extra: bytes) -> SnapshotWriter:
+    def create_writer(self: SnapshotStore, meta: SnapshotMeta, extra: bytes) -> SnapshotWriter:
         self._temp_file_numbers = count(1)
         return original(self, meta, extra)
 
-    return SnapshotStore, "create_writer", begin
+    return SnapshotStore, "create_writer", create_writer

@@ -1,4 +1,4 @@
-"""Safeguards by which a node recovers from a lack of disk space, taken out. See ``table.py``."""
+"""Mutants of the recovery from a full disk, and their scenarios, for ``table.py``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ VALUE_BYTES = 20_000
 # A member recovers within this time: it discards its files after 20 s, and the history is trimmed after 10 s.
 _PATIENCE_MS = 35_000
 
-# The disk holds this many values twice, but not twice as many.
+# Two copies of this many values fit on the disk, but not two copies of twice as many.
 _MANY_KEYS = 15
 
 # A follower's disk may lag behind its memory by this much.
@@ -41,7 +41,7 @@ def _put(cluster: ScriptedCluster, number: int) -> None:
 
 
 def overfill(cluster: ScriptedCluster) -> SimServer:
-    """Give a follower a small disk, and write more keys than it holds. Returns that follower."""
+    """Give a follower a small disk, write more keys than fit on it, and return that follower."""
     small = cluster.follower
     small.kill()
     small.files.shrink_disk(DISK_BYTES)
@@ -57,9 +57,9 @@ def overfill(cluster: ScriptedCluster) -> SimServer:
 
 
 def overfill_while_needed(cluster: ScriptedCluster) -> tuple[SimServer, SimServer]:
-    """Let a follower's log take all that it may, while the other follower is down. Returns both, in order."""
+    """Grow a follower's log to its limit while the other follower is down. Return both, in that order."""
     small = overfill(cluster)
-    [other] = (each for each in cluster.nodes if each is not small and not each.is_leader)
+    [other] = (server for server in cluster.nodes if server is not small and not server.is_leader)
     other.kill()
     cluster.wait(5_000)
     assert small.files.free_bytes < 4 * VALUE_BYTES, f"{small.name} is needed, but leaves its disk half empty"
@@ -77,7 +77,7 @@ def _recover(cluster: ScriptedCluster) -> None:
 
 
 def _until_discarded(cluster: ScriptedCluster) -> tuple[SimServer, SimServer]:
-    """Like ``overfill_while_needed``. Then delete keys, and wait until the follower discards its log."""
+    """Run ``overfill_while_needed``, delete keys, and wait until the follower discards its log."""
     small, other = overfill_while_needed(cluster)
     _delete(cluster, _MANY_KEYS)
     cluster.run_until(
@@ -88,7 +88,7 @@ def _until_discarded(cluster: ScriptedCluster) -> tuple[SimServer, SimServer]:
 
 @checked_scenario(limits=_WINDOW, repairs_corruption=True)
 def keys_of_a_full_member_are_deleted(cluster: ScriptedCluster) -> None:
-    """A member's own log fills its disk. It must recover, even if a fifth of the disk stays in use."""
+    """Fill a member's disk with its log, then delete keys. It must recover with 20% of the disk in use."""
     small = overfill(cluster)
     for _ in range(2):
         small.kill()
@@ -101,8 +101,9 @@ def keys_of_a_full_member_are_deleted(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(limits=_WINDOW, repairs_corruption=True)
 def full_member_is_needed(cluster: ScriptedCluster) -> None:
-    """The log of a member takes all that it may, because another member is down. It must still restart, and
-    recover once its disk can hold the remaining keys twice.
+    """Grow a member's log to its limit while another member is down.
+
+    The member must still restart, and recover once its disk can hold two copies of the remaining keys.
     """
     small, _ = overfill_while_needed(cluster)
     small.kill()
@@ -114,7 +115,10 @@ def full_member_is_needed(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(repairs_corruption=True, segment_bytes=VALUE_BYTES)
 def writes_continue_beside_a_full_member(cluster: ScriptedCluster) -> None:
-    """The member's log in memory is ahead of the leader's reports. It must recover all the same."""
+    """Keep writing, so that a full member's in-memory log is ahead of the leader's reports.
+
+    The member must still recover.
+    """
     small = cluster.follower
     for number in range(3 * _MANY_KEYS):
         _put(cluster, number)
@@ -132,7 +136,7 @@ def writes_continue_beside_a_full_member(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(limits=_WINDOW, repairs_corruption=True)
 def power_fails_after_the_log_was_discarded(cluster: ScriptedCluster) -> None:
-    """The member must start again, with its promises, and recover."""
+    """Check that the member restarts with its promises intact, and recovers."""
     small, _ = _until_discarded(cluster)
     cluster.wait(cluster.world.random.uniform(300, 3_000))
     small.cut_power(cluster.world.random.choice(list(TornWriteMode)))
@@ -144,14 +148,14 @@ def power_fails_after_the_log_was_discarded(cluster: ScriptedCluster) -> None:
 def _restart_behind_the_leaders_log(cluster: ScriptedCluster, small: SimServer) -> None:
     """Restart ``small`` when the leader can only send it a snapshot, which is too large for its disk."""
     small.kill()
-    others = [each for each in cluster.nodes if each is not small]
-    for each in others:
-        each.take_snapshot()
+    others = [server for server in cluster.nodes if server is not small]
+    for server in others:
+        server.take_snapshot()
         cluster.wait(2_000)
 
-        # A start forgets which entries the other members need.
-        each.kill()
-        each.start()
+        # A restart makes the node forget which entries the other members need.
+        server.kill()
+        server.start()
         cluster.run_until_converged(others)
     leader = cluster.leader.consensus
     assert leader is not None
@@ -161,7 +165,7 @@ def _restart_behind_the_leaders_log(cluster: ScriptedCluster, small: SimServer) 
 
 @checked_scenario(limits=_WINDOW, repairs_corruption=True)
 def full_member_needs_a_snapshot(cluster: ScriptedCluster) -> None:
-    """After a restart, the member gets no entries that could wait. It must recover all the same."""
+    """Restart a full member so far behind that it gets no entries to block on. It must still recover."""
     small, _ = overfill_while_needed(cluster)
     _restart_behind_the_leaders_log(cluster, small)
     cluster.wait(3_000)
@@ -173,7 +177,7 @@ def full_member_needs_a_snapshot(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(limits=_WINDOW, repairs_corruption=True)
 def repair_needs_a_smaller_snapshot(cluster: ScriptedCluster) -> None:
-    """The member restarts without its log, and only the history keeps the leader's snapshot from fitting."""
+    """Restart a member without its log, when only the history keeps the leader's snapshot from fitting."""
     small, _ = _until_discarded(cluster)
     cluster.wait(300)
     _restart_behind_the_leaders_log(cluster, small)
@@ -182,7 +186,10 @@ def repair_needs_a_smaller_snapshot(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(limits=_WINDOW, repairs_corruption=True)
 def power_fails_while_the_log_is_discarded(cluster: ScriptedCluster) -> None:
-    """Most of the segments are still there, and of no use. The member must recover, and report no damage."""
+    """Cut the power while most of the discarded segments still exist.
+
+    The member must recover, and report no corruption.
+    """
     small, _ = _until_discarded(cluster)
     small.files.calls_until_power_cut = cluster.world.random.randint(2, 8)
     cluster.run_until(_PATIENCE_MS, lambda: not small.is_up, cluster.nodes, "the power doesn't fail")
@@ -194,7 +201,10 @@ def power_fails_while_the_log_is_discarded(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(limits=_WINDOW, repairs_corruption=True)
 def leader_fails_after_the_log_was_discarded(cluster: ScriptedCluster) -> None:
-    """The member is needed before it gets a snapshot. It must acknowledge nothing until it has one."""
+    """Make the quorum depend on a member that has discarded its log.
+
+    The member must acknowledge nothing until it has a snapshot.
+    """
     _until_discarded(cluster)
     leader = cluster.leader
     leader.kill()
@@ -206,7 +216,7 @@ def leader_fails_after_the_log_was_discarded(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(limits=_WINDOW, repairs_corruption=True)
 def too_many_keys_remain(cluster: ScriptedCluster) -> None:
-    """If nothing would make room, the member must keep its log, and the others their history."""
+    """Check that the member keeps its log, and the others their history, if the data wouldn't fit anyway."""
     small, _ = overfill_while_needed(cluster)
     _delete(cluster, kept_keys=2 * _MANY_KEYS)
     cluster.wait(_PATIENCE_MS)
@@ -216,11 +226,12 @@ def too_many_keys_remain(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(limits=_WINDOW, repairs_corruption=True, segment_bytes=VALUE_BYTES)
 def majority_counts_on_a_full_member(cluster: ScriptedCluster) -> None:
-    """The other follower's disk hangs, so the last committed entries are only on the leader and the full
-    member. It must keep its log, although the data would fit without it.
+    """Hang the other follower's disk, so only the leader and the full member have the last commits.
+
+    The full member must keep its log, although the data would fit without the log.
     """
     leader = cluster.leader
-    small, other = (each for each in cluster.nodes if each is not leader)
+    small, other = (server for server in cluster.nodes if server is not leader)
     for number in range(2 * _MANY_KEYS):
         _put(cluster, number)
     cluster.run_until_converged(cluster.nodes)
@@ -236,7 +247,7 @@ def majority_counts_on_a_full_member(cluster: ScriptedCluster) -> None:
 
 @checked_scenario()
 def disk_is_full_for_a_moment(cluster: ScriptedCluster) -> None:
-    """Another program fills the leader's disk, and frees it again."""
+    """Fill the leader's disk as another program would, then free the space again."""
     full = cluster.leader
     full.files.fill_disk(0)
     cluster.wait_until(lambda: not full.is_leader, f"{full.name} leads with a full disk")
@@ -251,10 +262,10 @@ def _no_room_left(self: DiskSpaceMonitor, space: DiskUsage, reserve_bytes: int) 
 def _writes_after_discarding() -> Patch:
     original = DiskSpaceMonitor._max_log_growth_bytes
 
-    def log_room_bytes(self: DiskSpaceMonitor, space: DiskUsage, reserve_bytes: int) -> int:
+    def max_log_growth_bytes(self: DiskSpaceMonitor, space: DiskUsage, reserve_bytes: int) -> int:
         return space.free_bytes if self._snapshots.is_wal_discarded else original(self, space, reserve_bytes)
 
-    return DiskSpaceMonitor, "_max_log_growth_bytes", log_room_bytes
+    return DiskSpaceMonitor, "_max_log_growth_bytes", max_log_growth_bytes
 
 
 def _discards_only_applied() -> Patch:
@@ -265,11 +276,11 @@ def _discards_only_applied() -> Patch:
 def _reasons_stay() -> Patch:
     original = LocalHealthTracker.set_unhealthy_reason
 
-    def avoid(self: LocalHealthTracker, source: str, reason: str | None) -> None:
+    def set_unhealthy_reason(self: LocalHealthTracker, source: str, reason: str | None) -> None:
         if reason is not None:
             original(self, source, reason)
 
-    return LocalHealthTracker, "set_unhealthy_reason", avoid
+    return LocalHealthTracker, "set_unhealthy_reason", set_unhealthy_reason
 
 
 ALL = (

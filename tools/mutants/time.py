@@ -15,7 +15,7 @@ Patch = tuple[Any, str, Any]
 
 
 class _ByTimeAlone(ClusterTimestamp):
-    """The larger time is the later one, whichever term it was heard in."""
+    """A timestamp that is compared by its time only, ignoring its term."""
 
     __slots__ = ()
 
@@ -24,7 +24,7 @@ class _ByTimeAlone(ClusterTimestamp):
 
 
 def _all_counts(self: LeaderClusterClock, now_ms: float) -> None:
-    """All the time since this leader last served, though nobody could write meanwhile."""
+    """Count all the time since the leader was last available, although no client could write meanwhile."""
     self.base_time_ms += max(0.0, now_ms - self.last_available_at_ms)
     self.last_available_at_ms = now_ms
 

@@ -16,7 +16,7 @@ Patch = tuple[Any, str, Any]
 
 
 def old_terms_obeyed() -> Patch:
-    """TimeoutNow of an older term makes a node stand, too."""
+    """Start an election even on a TimeoutNow from an older term."""
     original = ConsensusNode.step
 
     def step(self: ConsensusNode, envelope: Envelope) -> None:
@@ -35,21 +35,21 @@ def proposals_taken() -> Patch:
 
 
 def vote_not_awaited() -> Patch:
-    """Who is told to stand asks for votes before its own term and vote are on its disk."""
+    """Let a transfer target request votes before its own term and vote are durable."""
     original = RaftElection.campaign_for_transfer
 
-    def stand_now(self: RaftElection) -> None:
-        core = self._state
-        before = len(core.messages_after_persist)
+    def campaign_for_transfer(self: RaftElection) -> None:
+        state = self._state
+        queued_count = len(state.messages_after_persist)
         original(self)
-        core.messages += core.messages_after_persist[before:]
-        del core.messages_after_persist[before:]
+        state.messages += state.messages_after_persist[queued_count:]
+        del state.messages_after_persist[queued_count:]
 
-    return RaftElection, "campaign_for_transfer", stand_now
+    return RaftElection, "campaign_for_transfer", campaign_for_transfer
 
 
 def spent_votes_given() -> Patch:
-    """A voter that has voted in this term votes again if the request belongs to a transfer."""
+    """Let a node vote a second time in a term if the request belongs to a transfer."""
     original = RaftElection.on_request_vote
 
     def on_request_vote(self: RaftElection, sender: NodeId, request: RequestVote) -> None:
@@ -61,7 +61,7 @@ def spent_votes_given() -> Patch:
 
 
 def told_too_early() -> Patch:
-    """The target is told to stand whatever its log lacks."""
+    """Send TimeoutNow before the target's log has caught up."""
     original = LeaderTransferHandler.maybe_send_timeout_now
 
     def maybe_send_timeout_now(self: LeaderTransferHandler, leader: Leader) -> None:
@@ -69,18 +69,19 @@ def told_too_early() -> Patch:
         if transfer is None:
             return
         progress = leader.progress[transfer.target]
-        kept, progress.match_index = progress.match_index, self._state.log.last_index
+        saved_index = progress.match_index
+        progress.match_index = self._state.log.last_index
         original(self, leader)
-        progress.match_index = kept
+        progress.match_index = saved_index
 
     return LeaderTransferHandler, "maybe_send_timeout_now", maybe_send_timeout_now
 
 
 def every_request_a_transfer() -> Patch:
-    """Any candidate says that it belongs to a transfer."""
+    """Mark every vote request as part of a transfer."""
     original = RaftElection._become_candidate
 
-    def stand(self: RaftElection, *, transfer: bool = False) -> None:
+    def become_candidate(self: RaftElection, *, transfer: bool = False) -> None:
         original(self, transfer=True)
 
-    return RaftElection, "_become_candidate", stand
+    return RaftElection, "_become_candidate", become_candidate

@@ -24,12 +24,12 @@ ROUND_S = 120.0
 MIN_ROUNDS = 2
 # On a busy machine, a short run can miss a required case by chance. It then gets up to this many more rounds.
 EXTRA_ROUNDS = 2
-# Settings of the rounds in turn, where options don't determine them.
+# Successive rounds cycle through these settings, unless an option overrides them.
 SIZES = (3, 5, 5, 3)
 USE_NAMESPACES = (False, True)
 SECURE = (False, True)
-LEASES_MS = (200, 0, 200)  # option --leader-lease of the nodes
-# Planted bugs, and the faults under which each must be found.
+LEASES_MS = (200, 0, 200)  # the nodes' --leader-lease option
+# Planted bugs, and the faults under which each must be detected.
 SELF_TEST = {
     "reads-without-readindex": (Kind.ISOLATE, Kind.PAUSE),
     "ack-before-fsync": (Kind.KILL_ALL, Kind.KILL_ALL),
@@ -61,7 +61,7 @@ def say(text: str) -> None:
 
 @dataclass(slots=True)
 class Machine:
-    """What this machine can do, and what can't be tested here."""
+    """The fault injection capabilities of this machine, and the faults that can't be tested on it."""
 
     capabilities: frozenset[Capability]
     namespaces: bool
@@ -69,35 +69,35 @@ class Machine:
 
 
 def examine_machine(directory: Path, network: str) -> Machine:
-    """``network``: the option."""
+    """Detect which faults this machine can inject. ``network`` is the value of ``--network``."""
     reasons: dict[Capability, str] = {}
-    if why := why_no_strace(directory, attach=True):
-        reasons[Capability.STRACE] = why
-    if why := mount_tmpfs(directory / "mount", "1m"):
-        reasons[Capability.MOUNT] = why
+    if reason := why_no_strace(directory, attach=True):
+        reasons[Capability.STRACE] = reason
+    if reason := mount_tmpfs(directory / "mount", "1m"):
+        reasons[Capability.MOUNT] = reason
     else:
         unmount(directory / "mount")
     not_tested = [
-        f"{', '.join(kind for kind, needed in REQUIRED.items() if needed is capability)}: {why}"
-        for capability, why in reasons.items()
+        f"{', '.join(kind for kind, needed in REQUIRED.items() if needed is capability)}: {reason}"
+        for capability, reason in reasons.items()
     ]
-    why = None if network == "relays" else why_no_namespaces()
-    if why:
-        not_tested.append(f"partitions with iptables, and those between groups: {why}")
+    reason = None if network == "relays" else why_no_namespaces()
+    if reason:
+        not_tested.append(f"partitions with iptables, and those between groups: {reason}")
     capabilities = frozenset({Capability.STRACE, Capability.MOUNT} - reasons.keys())
-    return Machine(capabilities, network != "relays" and not why, not_tested)
+    return Machine(capabilities, network != "relays" and not reason, not_tested)
 
 
 def run_all(options: argparse.Namespace, root: Path, machine: Machine) -> int:
     """Run all rounds and print the report. Return the exit code."""
     seconds = 60 * options.minutes
-    count = max(MIN_ROUNDS, round(seconds / ROUND_S))
+    round_count = max(MIN_ROUNDS, round(seconds / ROUND_S))
     is_sharded = options.groups > 1
     planner = Planner(options.seed, options.only or (list(Kind) if is_sharded else ONE_GROUP))
     total = Report(rounds=0)
-    kept = []
-    for number in range(count + EXTRA_ROUNDS):
-        is_extra = number >= count
+    kept_directories = []
+    for number in range(round_count + EXTRA_ROUNDS):
+        is_extra = number >= round_count
         if is_extra and (total.violations or not missing_coverage(total.workloads, is_sharded=is_sharded)):
             break
         directory = root / f"round-{number + 1}"
@@ -116,13 +116,17 @@ def run_all(options: argparse.Namespace, root: Path, machine: Machine) -> int:
             secure=options.secure or SECURE[number % len(SECURE)],
             groups=options.groups,
         )
-        network = NamespaceNetwork if settings.use_namespaces else RelayNetwork
-        windows = planner.round(settings.nodes, seconds / count, settings.capabilities | network.capabilities)
-        title = f"round {number + 1}" + (", for cases that haven't happened" if is_extra else f" of {count}")
+        network_cls = NamespaceNetwork if settings.use_namespaces else RelayNetwork
+        windows = planner.round(
+            settings.nodes, seconds / round_count, settings.capabilities | network_cls.capabilities
+        )
+        title = f"round {number + 1}" + (
+            ", for cases that haven't happened" if is_extra else f" of {round_count}"
+        )
         report = run_one(settings, windows, title)
         total.add(report)
         if report.violations or options.keep:
-            kept.append(directory)
+            kept_directories.append(directory)
         else:
             shutil.rmtree(directory)
     total.violations += missing_coverage(total.workloads, is_sharded=is_sharded)
@@ -130,14 +134,14 @@ def run_all(options: argparse.Namespace, root: Path, machine: Machine) -> int:
     if options.json is not None:
         document = {"seed": options.seed, **total.to_json(), "not_tested": machine.not_tested}
         options.json.write_text(json.dumps(document, indent=2) + "\n", encoding="utf-8")
-    for directory in kept:
+    for directory in kept_directories:
         say(f"Data, logs and history are in {directory} (see picture.html if the history is invalid)")
     say(f"{'FAIL' if total.violations else 'PASS'} nemesis, seed {options.seed}")
     return 1 if total.violations else 0
 
 
 def nodes_of(option: str, number: int, *, is_sharded: bool) -> int:
-    """How many nodes a cluster has in a round; with several groups, each of them."""
+    """Return the number of nodes per group in round ``number``. ``option`` is the value of ``--nodes``."""
     if option != "mixed":
         return int(option)
     return min(SIZES) if is_sharded else SIZES[number % len(SIZES)]
@@ -163,7 +167,7 @@ def run_one(settings: Settings, windows: Sequence[Window], title: str) -> Report
 
 
 def self_test(options: argparse.Namespace, root: Path, machine: Machine) -> int:
-    """Plant every bug in turn. It must be found by what clients received. Return the exit code."""
+    """Plant one bug at a time, and check that the clients' responses reveal it. Return the exit code."""
     bugs = [options.plant] if options.plant else list(SELF_TEST)
     missed = []
     for bug in bugs:
@@ -189,7 +193,7 @@ def self_test(options: argparse.Namespace, root: Path, machine: Machine) -> int:
 
 
 def window_of(kinds: Sequence[Kind]) -> Window:
-    """One fault after the other, each on the leader, or on all nodes."""
+    """Build a window of consecutive faults. Each targets the leader, except for ``KILL_ALL``."""
     step_s = 2 * SELF_TEST_FAULT_S
     faults = []
     for number, kind in enumerate(kinds):
@@ -206,15 +210,18 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
         epilog="Exit code 0: no violations. 1: violations; data, logs and histories are kept.",
     )
     parser.add_argument(
-        "--minutes", type=float, default=2.0, help="duration, in rounds of up to 2 (default: 2)"
+        "--minutes", type=float, default=2.0, help="total duration, in rounds of about 2 minutes (default: 2)"
     )
-    parser.add_argument("--seed", type=int, default=1, help="of the faults and the clients (default: 1)")
+    parser.add_argument("--seed", type=int, default=1, help="random seed for faults and clients (default: 1)")
     parser.add_argument(
         "--nodes", choices=("3", "5", "mixed"), default="mixed", help="size of the clusters (default: mixed)"
     )
-    parser.add_argument("--groups", type=int, default=1, help="of nodes, which share the keys (default: 1)")
+    parser.add_argument("--groups", type=int, default=1, help="number of groups to shard over (default: 1)")
     parser.add_argument(
-        "--consensus", choices=("raft", "paxos", "mixed"), default="raft", help="of the nodes (default: raft)"
+        "--consensus",
+        choices=("raft", "paxos", "mixed"),
+        default="raft",
+        help="consensus algorithm (default: raft)",
     )
     parser.add_argument(
         "--secure",
@@ -225,8 +232,8 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--network",
         choices=("relays", "netns", "mixed"),
         default="mixed",
-        help="how to make network faults: with TCP relays, or with network namespaces and iptables, as root"
-        " (default: both in turn, if possible)",
+        help="how to inject network faults: with TCP relays, or with network namespaces and iptables, as root"
+        " (default: alternate, if possible)",
     )
     parser.add_argument(
         "--only", type=Kind, nargs="+", metavar="KIND", help=f"inject only these faults: {', '.join(Kind)}"
@@ -245,7 +252,7 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--plant", choices=NAMES, metavar="BUG", help=f"run nodes with a bug: {', '.join(NAMES)}"
     )
     parser.add_argument(
-        "--self-test", action="store_true", help="check that planted bugs are found: all, or that of --plant"
+        "--self-test", action="store_true", help="check that all planted bugs, or only --plant, are detected"
     )
     options = parser.parse_args(arguments)
     if options.minutes <= 0 or options.clients < 1 or options.groups < 1:
@@ -257,7 +264,7 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     options = parse_arguments(arguments)
-    parent = options.directory or next((p for p in (Path("/var/tmp"),) if p.is_dir()), None)
+    parent = options.directory or next((path for path in (Path("/var/tmp"),) if path.is_dir()), None)
     root = Path(tempfile.mkdtemp(prefix="raftkv-nemesis-", dir=parent))
     try:
         machine = examine_machine(root, options.network)

@@ -1,8 +1,8 @@
-"""The access workload of a secured store: clients that must never get through.
+"""The access control workload for a secured store: unauthorized clients, and their checker.
 
-One has no credentials, one has a token for other keys, and one has tokens that were revoked a moment ago.
-Each of their requests must be refused, or find the store unavailable. No key that they write may ever exist.
-The clients of all other workloads are an ordinary user.
+One client has no credentials, one has a token for other keys, and one uses tokens that were just revoked.
+Each of their requests must be rejected, or find the store unavailable. No key that they try to write may ever
+exist. The clients of all other workloads authenticate as an ordinary user.
 """
 
 from __future__ import annotations
@@ -22,39 +22,39 @@ from tools.nemesis.request_log import PREFIX, Recorder, Request, select
 
 WORKER = "worker"
 GUEST = "guest"
-PREFIXES = {WORKER: "", GUEST: "guests/"}  # of the keys that each user may read, write and watch
+PREFIXES = {WORKER: "", GUEST: "guests/"}  # the key prefix that each user may read, write and watch
 FORBIDDEN_KEYS = f"{PREFIX}forbidden/"
 REFUSED = (401, 403)
 ATTEMPTS_PER_TOKEN = 10
 PAUSE_S = 0.1
-TIMEOUT_MS = 3_000  # of changes of accounts: they wait for all groups
+TIMEOUT_MS = 3_000  # for account changes, which wait for all groups
 
 
 async def create_users(cluster: Cluster) -> dict[str, str]:
-    """Create the users in ``PREFIXES``, and return a token of each. Raises AssertionError."""
+    """Create the users in ``PREFIXES``, and return a token for each. Raise AssertionError on timeout."""
     tokens: dict[str, str] = {}
 
-    async def created() -> bool:
+    async def try_create() -> bool:
         leader = await cluster.leader()
         for user, prefix in PREFIXES.items():
             permission = {"actions": ["read", "write", "watch"], "prefix": prefix}
             await cluster.request("PUT", leader, f"/v1/roles/{user}", json={"permissions": [permission]})
             await cluster.request("PUT", leader, f"/v1/users/{user}", json={"roles": [user]})
-            reply = await cluster.request("POST", leader, "/v1/tokens", json={"user": user})
-            if reply.status != 201:
+            response = await cluster.request("POST", leader, "/v1/tokens", json={"user": user})
+            if response.status != 201:
                 return False
-            tokens[user] = reply.body["token"]
+            tokens[user] = response.body["token"]
         return True
 
-    await cluster.until(created, "the users are created")
+    await cluster.until(try_create, "the users are created")
     return tokens
 
 
 class Intruder(WorkloadClient):
-    errors = (*REFUSED, 404, 409)  # the checker reports the others
+    errors = (*REFUSED, 404, 409)  # the checker reports 404 and 409 as violations
 
     def __init__(self, name: str, nodes: list[str], rng: random.Random, record: Recorder, token: str) -> None:
-        """``token``: "" for none."""
+        """Create a client that sends ``token``, or no credentials if it is empty."""
         super().__init__(name, nodes, rng, record)
         self._token = token
 
@@ -64,7 +64,7 @@ class Intruder(WorkloadClient):
         self.close()
 
     async def intrude(self, token: str, *, stale: bool) -> None:
-        """Send one request through any node. ``stale``: it may be a stale read."""
+        """Send one forbidden request to a random node. If ``stale`` is set, it may be a stale read."""
         key = f"{FORBIDDEN_KEYS}{self.rng.randrange(1_000)}"
         put = {"put": {"key": key, "value": ""}}
         consistency = {"consistency": "stale"} if stale and self.rng.random() < 0.5 else {}
@@ -85,10 +85,11 @@ class Intruder(WorkloadClient):
 
 
 class FormerWorker(Intruder):
-    """Creates and revokes tokens with the administrator's, and then tries to use them.
+    """A client that creates and revokes tokens as the administrator, and then tries to use them.
 
-    A node that is cut off may serve stale reads to it, and a group that is cut off anything. So it uses a
-    token only if all groups have confirmed its revocation.
+    A partitioned node may still serve stale reads for a revoked token, and a partitioned group may serve any
+    request. So the client sends no stale reads, and only uses a token if all groups have confirmed its
+    revocation.
     """
 
     async def run(self, stopping: asyncio.Event) -> None:
@@ -100,10 +101,15 @@ class FormerWorker(Intruder):
         self.close()
 
     async def _revoked_token(self) -> str:
-        """A token that was valid a moment ago; "" after a failure."""
-        admin = _bearer(self._token)
+        """Create, use and revoke a token. Return the token, or "" after a failure."""
+        admin_headers = _bearer(self._token)
         created = await self.send(
-            "create token", "POST", "/v1/tokens", {"user": WORKER}, headers=admin, timeout_ms=TIMEOUT_MS
+            "create token",
+            "POST",
+            "/v1/tokens",
+            {"user": WORKER},
+            headers=admin_headers,
+            timeout_ms=TIMEOUT_MS,
         )
         if not created.ok:
             return ""
@@ -113,7 +119,9 @@ class FormerWorker(Intruder):
             "use token", "GET", "/v1/kv", query={"prefix": FORBIDDEN_KEYS}, headers=_bearer(token)
         )
         path = f"/v1/tokens/{created.response['id']}"
-        revoked = await self.send("revoke token", "DELETE", path, headers=admin, timeout_ms=TIMEOUT_MS)
+        revoked = await self.send(
+            "revoke token", "DELETE", path, headers=admin_headers, timeout_ms=TIMEOUT_MS
+        )
         return token if revoked.ok and not revoked.response.get("unconfirmed_groups") else ""
 
 
@@ -125,12 +133,12 @@ def _bearer(token: str) -> dict[str, str]:
 
 
 def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
-    """Return violations."""
-    answered = [request for request in select(requests, "intrude") if request.outcome is RecordedOutcome.OK]
+    """Return a violation for each forbidden request that wasn't rejected, and each forbidden key."""
+    completed = [request for request in select(requests, "intrude") if request.outcome is RecordedOutcome.OK]
     return [
         *(
             f"{request.client} got {request.status} for {request.params['request']}"
-            for request in answered
+            for request in completed
             if request.status not in REFUSED
         ),
         *(

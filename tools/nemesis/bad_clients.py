@@ -1,7 +1,7 @@
-"""Clients that misbehave: they leak connections, don't read responses, or send commands that are too costly.
+"""Misbehaving clients, which leak connections, don't read responses, or exceed the work budget.
 
-Requests may fail for any reason, since the node may be down or partitioned. But a costly command must never
-succeed.
+Requests may fail for any reason, since the node may be down or partitioned. But a command that exceeds the
+budget must never succeed.
 """
 
 from __future__ import annotations
@@ -19,24 +19,24 @@ from tools.nemesis.bank import ACCOUNTS, KEYS
 from tools.nemesis.http_client import UNAVAILABLE
 from tools.nemesis.pause import pause
 
-MAX_CONNECTIONS = 200  # option of the nodes
+MAX_CONNECTIONS = 200  # the nodes' connection limit
 LEAKED_CONNECTIONS = MAX_CONNECTIONS + 100
-NOT_READING = 20  # of the leaked connections: so many watch everything, and as many request listings
+NOT_READING = 20  # this many leaked connections watch all keys, and as many request listings
 LISTINGS = 200
 CONNECT_TIMEOUT_S = 1.0
 TIMEOUT_MS = 1_000
-# Comparing so many ranges, here of one shard, exceeds the budget of a command. Only nodes that apply it can
-# notice.
+# Comparing this many ranges, all in one shard, exceeds a command's work budget. Nodes only detect that when
+# they apply the command.
 RANGES = 400
 ALL_EXIST = {"key": ACCOUNTS[0], "end": ACCOUNTS[-1], "target": "version", "op": ">", "value": 0}
 COSTLY_KEY = f"{KEYS}costly"
-"""The key that a costly command would write. It must never exist."""
+"""The key that an over-budget command would write. It must never exist."""
 
 
 async def leak_connections(node: Node, duration_s: float) -> None:
     """Open more connections than the node accepts, and keep them open."""
     loop = asyncio.get_running_loop()
-    until_s = time.monotonic() + duration_s
+    deadline = time.monotonic() + duration_s
     watch = _get("/v1/watch?prefix=&from=1")
     listing = _get("/v1/kv?prefix=&limit=1000&consistency=stale")
     with ExitStack() as stack:
@@ -52,9 +52,9 @@ async def leak_connections(node: Node, duration_s: float) -> None:
             with suppress(OSError, TimeoutError):
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
                     await loop.sock_connect(connection, (node.host, node.port))
-            if time.monotonic() > until_s:
+            if time.monotonic() > deadline:
                 break
-        await pause(max(0.0, until_s - time.monotonic()))
+        await pause(max(0.0, deadline - time.monotonic()))
 
 
 def _get(target: str) -> bytes:
@@ -63,11 +63,11 @@ def _get(target: str) -> bytes:
 
 
 async def send_costly_commands(node: Node, duration_s: float) -> None:
-    """At least one. Raises AssertionError if one isn't rejected."""
+    """Send over-budget commands for ``duration_s``, at least once. Assert that none is accepted."""
     document = {"if": [ALL_EXIST] * RANGES, "then": [{"put": {"key": COSTLY_KEY, "value": ""}}]}
     body = json.dumps(document).encode()
     target = f"/v1/txn?timeout={TIMEOUT_MS}ms"
-    until_s = time.monotonic() + duration_s
+    deadline = time.monotonic() + duration_s
     with closing(Connection(node.host, node.port)) as connection:
         while True:
             with suppress(NotSent, NoResponse):
@@ -76,5 +76,5 @@ async def send_costly_commands(node: Node, duration_s: float) -> None:
                 rejected = result == (413, "too_costly", "not_applied") or response.status in UNAVAILABLE
                 assert rejected, f"A costly command wasn't rejected: {result}"
             await pause(0.05)
-            if time.monotonic() >= until_s:
+            if time.monotonic() >= deadline:
                 return

@@ -1,10 +1,10 @@
 """The bank workload: transactions transfer money between accounts, and increment counters.
 
-Each transaction writes its id into a key of its client, at the same revision. So the change log shows which
-transactions were applied, and when. Each must be applied completely, once at most, and at the revision in its
-response. Transactions with an idempotency key are retried through other nodes, even after a response, and all
-responses must be equal. Transfers don't change the total, so all reads of the accounts at one revision must
-have the same sum.
+Each transaction also writes its id to a per-client key, so the change log shows which transactions were
+applied, and when. Each must be applied atomically, at most once, and at the revision in its response.
+Transactions with an idempotency key are retried through other nodes, even after a response, and all responses
+must be equal. Transfers don't change the total, so all reads of the accounts at one revision must have the
+same sum.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tools.nemesis.client import WorkloadClient
 from tools.nemesis.final_state import Data
 from tools.nemesis.request_log import PREFIX, Request, RevisionTimes, select
 
-KEYS = f"{PREFIX}{{bank}}/"  # with a tag: a transaction needs keys of one shard
+KEYS = f"{PREFIX}{{bank}}/"  # tagged, because a transaction's keys must be in one shard
 ACCOUNTS = [f"{KEYS}account/{number}" for number in range(6)]
 COUNTERS = [f"{KEYS}counter/{number}" for number in range(2)]
 IDS = f"{KEYS}done/"
@@ -35,13 +35,15 @@ SET_UP = "set-up"
 
 
 def transaction(params: Mapping[str, Any]) -> dict[str, Any]:
-    """The JSON document of a transaction.
+    """Build the JSON document of a transaction.
 
-    ``params``: its ``id``; ``amounts``, which are added to keys; and optionally ``if_unchanged``, a key and
-    its expected mod_revision. If that has changed, all accounts are read instead.
+    Args:
+        params: The transaction's ``id``; the ``amounts`` to add, by key; and optionally ``if_unchanged``, a
+            key and its expected mod_revision. If that key has changed, the transaction reads all accounts
+            instead.
     """
     condition = params.get("if_unchanged")
-    increments = [{"increment": {"key": key, "by": by}} for key, by in params["amounts"].items()]
+    increments = [{"increment": {"key": key, "by": amount}} for key, amount in params["amounts"].items()]
     return {
         "if": [{"key": condition[0], "target": "mod_revision", "value": condition[1]}] if condition else [],
         "then": [*increments, {"put": {"key": id_key(params["id"]), "value": params["id"]}}],
@@ -50,29 +52,31 @@ def transaction(params: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def id_key(transaction_id: str) -> str:
-    """The key that holds the id of the client's last transaction."""
+    """Return the key that holds the id of the client's last transaction."""
     return f"{IDS}{transaction_id.rpartition('-')[0]}"
 
 
 async def create_accounts(cluster: Cluster) -> Request:
-    """Create the accounts, once the cluster accepts transactions. Raises AssertionError."""
+    """Create the accounts, once the cluster accepts transactions. Raise AssertionError on timeout."""
     params = {"id": f"{SET_UP}-0", "amounts": dict.fromkeys(ACCOUNTS, INITIAL_BALANCE)}
-    done: list[Request] = []
+    completed: list[Request] = []
 
-    async def created() -> bool:
-        call = time.monotonic()
+    async def try_create() -> bool:
+        call_time = time.monotonic()
         leader = await cluster.leader()
-        reply = await cluster.request(
+        response = await cluster.request(
             "POST", leader, "/v1/txn", json=transaction(params), headers={"Idempotency-Key": SET_UP}
         )
-        if reply.status == 200:
-            done.append(
-                Request(SET_UP, "txn", call, time.monotonic(), RecordedOutcome.OK, 200, params, reply.body)
+        if response.status == 200:
+            completed.append(
+                Request(
+                    SET_UP, "txn", call_time, time.monotonic(), RecordedOutcome.OK, 200, params, response.body
+                )
             )
-        return bool(done)
+        return bool(completed)
 
-    await cluster.until(created, "the accounts are created")
-    return done[0]
+    await cluster.until(try_create, "the accounts are created")
+    return completed[0]
 
 
 class BankClient(WorkloadClient):
@@ -143,31 +147,35 @@ class ShardedBankClient(BankClient):
 
 
 def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
-    """Return the violations that show without the change log."""
+    """Return the violations that can be detected without the change log."""
     violations = []
-    least, most = Counter[str](), Counter[str]()  # of the changes of each key
+    # Bounds on how often each key was changed.
+    min_changes = Counter[str]()
+    max_changes = Counter[str]()
     for name, attempts in _attempts_by_id(requests).items():
         responses = [request.response for request in attempts if request.ok]
         if any(response != responses[0] for response in responses):
             violations.append(f"transaction {name} got different responses: {responses}")
         keys = attempts[0].params["amounts"].keys()
         if responses and responses[0]["succeeded"]:
-            least.update(keys)
-            most.update(keys)
+            min_changes.update(keys)
+            max_changes.update(keys)
         elif not responses and any(request.outcome is RecordedOutcome.UNKNOWN for request in attempts):
-            most.update(keys)
-    final = {key: data.get(key.encode()) for key in (*ACCOUNTS, *COUNTERS)}
-    for key, item in final.items():
+            max_changes.update(keys)
+    final_items = {key: data.get(key.encode()) for key in (*ACCOUNTS, *COUNTERS)}
+    for key, item in final_items.items():
         changes = item.version or 0 if item else 0
-        if not least[key] <= changes <= most[key]:
-            violations.append(f"{key} was changed {changes} times, not {least[key]} to {most[key]} times")
+        if not min_changes[key] <= changes <= max_changes[key]:
+            violations.append(
+                f"{key} was changed {changes} times, not {min_changes[key]} to {max_changes[key]} times"
+            )
     reads = [request for request in select(requests, "total") if request.ok]
     totals = {
         sum(int(item["value"]) for item in read.response["items"])
         for read in reads
         if read.response["items"] or not read.params  # an old state may be from before the accounts
     }
-    totals.add(sum(int(item.value or 0) for key in ACCOUNTS if (item := final[key])))
+    totals.add(sum(int(item.value or 0) for key in ACCOUNTS if (item := final_items[key])))
     return violations + [f"the total of all accounts is {total}" for total in sorted(totals - {TOTAL})]
 
 
@@ -179,7 +187,7 @@ def _attempts_by_id(requests: Sequence[Request]) -> dict[str, list[Request]]:
 
 
 def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
-    """Return the differences to the change log."""
+    """Check the requests against the change log, and return the violations."""
     applied: defaultdict[str, list[int]] = defaultdict(list)
     for change in log.changes:
         if change.key.startswith(IDS) and change.value is not None:
@@ -187,7 +195,8 @@ def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> 
     violations = []
     for name, attempts in _attempts_by_id(requests).items():
         violations += [
-            f"transaction {name} {what}" for what in _check_one(attempts, applied.pop(name, []), log, times)
+            f"transaction {name} {violation}"
+            for violation in _check_one(attempts, applied.pop(name, []), log, times)
         ]
     violations += [
         f"transaction {name} was never requested, but applied at {revisions}"
@@ -207,7 +216,7 @@ def _check_one(
     responses = [request for request in attempts if request.ok]
     if len(revisions) > 1:
         return [f"was applied at {revisions}"]
-    acknowledged = {each.revision for each in responses if each.response["succeeded"]}
+    acknowledged = {request.revision for request in responses if request.response["succeeded"]}
     if acknowledged and acknowledged != set(revisions):
         return [f"was acknowledged at {acknowledged}, but applied at {revisions}"]
     if responses and not acknowledged and revisions:
@@ -221,26 +230,26 @@ def _check_one(
 
 
 def _check_effect(
-    params: Mapping[str, Any], revision: int, log: ChangeLog, times: RevisionTimes, call: float
+    params: Mapping[str, Any], revision: int, log: ChangeLog, times: RevisionTimes, call_time: float
 ) -> list[str]:
     violations = []
     expected = {
-        key: str(_number(log.at(key, revision - 1)) + by) for key, by in params["amounts"].items()
+        key: str(_number(log.at(key, revision - 1)) + amount) for key, amount in params["amounts"].items()
     } | {id_key(params["id"]): params["id"]}
-    found = {change.key: change.value for change in log.of_revision[revision]}
-    if found != expected:
-        violations.append(f"wrote {found} at revision {revision}, not {expected}")
+    actual = {change.key: change.value for change in log.of_revision[revision]}
+    if actual != expected:
+        violations.append(f"wrote {actual} at revision {revision}, not {expected}")
     if not _condition_holds(params, revision - 1, log):
         violations.append(f"was applied at {revision}, although its condition was false")
-    if times.first_seen(revision) < call:
+    if times.first_seen(revision) < call_time:
         violations.append(f"was requested after its revision {revision} was seen")
     return violations
 
 
-def _check_response(request: Request, log: ChangeLog, times: RevisionTimes, call: float) -> list[str]:
+def _check_response(request: Request, log: ChangeLog, times: RevisionTimes, call_time: float) -> list[str]:
     revision = request.revision or 0
     response = request.response
-    seen = times.highest_before(call)
+    seen = times.highest_before(call_time)
     if revision < seen or (response["succeeded"] and revision == seen):
         return [f"has revision {revision} in its response, but {seen} was seen before the request"]
     if not response["succeeded"]:
@@ -249,7 +258,7 @@ def _check_response(request: Request, log: ChangeLog, times: RevisionTimes, call
             violations.append(f"did not succeed at {revision}, although its condition was true")
         return violations
     returned = [
-        (each["increment"]["value"], each["increment"]["version"]) for each in response["results"][:-1]
+        (result["increment"]["value"], result["increment"]["version"]) for result in response["results"][:-1]
     ]
     changes = [log.at(key, revision) for key in request.params["amounts"]]
     expected = [(_number(change), change.version if change else 0) for change in changes]
@@ -260,12 +269,12 @@ def _condition_holds(params: Mapping[str, Any], revision: int, log: ChangeLog) -
     if "if_unchanged" not in params:
         return True
     key, mod_revision = params["if_unchanged"]
-    found = log.at(key, revision)
-    return bool(mod_revision == (found.revision if found else 0))
+    change = log.at(key, revision)
+    return bool(mod_revision == (change.revision if change else 0))
 
 
 def _check_ids(log: ChangeLog) -> list[str]:
-    """Accounts and counters may change only in transactions, which write their id."""
+    """Check that accounts and counters only change at revisions that also write a transaction id."""
     violations = []
     for revision, changes in log.of_revision.items():
         keys = {change.key for change in changes}
@@ -279,7 +288,7 @@ def _check_read(request: Request, log: ChangeLog, times: RevisionTimes) -> list[
         return []
     items = request.response["items"]
     revision = request.params.get("at", request.revision or 0)
-    violations = [f"a read {what}" for what in _check_items(items, revision, log)]
+    violations = [f"a read {violation}" for violation in _check_items(items, revision, log)]
     seen = times.highest_before(request.call)
     if not request.params and revision < seen:
         violations.append(f"a read returned revision {revision}, but {seen} was seen before the request")
@@ -287,7 +296,7 @@ def _check_read(request: Request, log: ChangeLog, times: RevisionTimes) -> list[
 
 
 def _check_items(items: Sequence[Mapping[str, Any]], revision: int, log: ChangeLog) -> list[str]:
-    """``items``: all accounts, as read at ``revision``."""
+    """Check ``items``, a read of all accounts at ``revision``, against the change log."""
     returned = {item["key"]: (item["value"], item["mod_revision"], item["version"]) for item in items}
     changes = {key: log.at(key, revision) for key in ACCOUNTS}
     expected = {
@@ -310,7 +319,7 @@ def count(requests: Sequence[Request]) -> Counter[str]:
     return Counter(
         {
             "transactions succeeded": sum(succeeded.values()),
-            "transactions not succeeded": sum(not each for each in succeeded.values()),
+            "transactions not succeeded": sum(not has_succeeded for has_succeeded in succeeded.values()),
             "transactions retried": sum(attempts[name] > 1 for name in succeeded),
             "totals read": sum(request.ok for request in select(requests, "total")),
         }

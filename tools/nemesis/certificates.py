@@ -15,7 +15,10 @@ from tools.nemesis.hosts import Host
 
 
 class Certificates:
-    """Within its block, clients use TLS and the token, also in processes that are started meanwhile."""
+    """The TLS files and root token of a round.
+
+    Inside its ``with`` block, clients use TLS and the token, as do child processes that are started there.
+    """
 
     def __init__(self, directory: Path, hosts: Sequence[Host]) -> None:
         self._ca = CertificateAuthority(directory / "tls")
@@ -35,6 +38,9 @@ class Certificates:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
     ) -> None:
         del os.environ[CA_VARIABLE], os.environ[TOKEN_VARIABLE]

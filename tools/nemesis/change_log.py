@@ -27,7 +27,7 @@ MAX_REPORTED = 5
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """``value`` is None, and the fields after it are 0, if the key was deleted."""
+    """A put or deletion of one key. For a deletion, ``value`` is None and the fields after it are 0."""
 
     revision: int
     key: str
@@ -38,7 +38,7 @@ class Change:
 
     @classmethod
     def from_event(cls, kind: str, data: dict[str, Any]) -> Change:
-        """``kind``: put or delete."""
+        """Parse a watch event whose ``kind`` is "put" or "delete"."""
         if kind == "delete":
             return cls(data["revision"], data["key"], None)
         return cls(
@@ -53,7 +53,7 @@ class Change:
 
 class ChangeLog:
     def __init__(self, changes: Sequence[Change]) -> None:
-        """``changes``: sorted by revision."""
+        """Index ``changes``, which must be sorted by revision."""
         self.changes = list(changes)
         self.of_key: defaultdict[str, list[Change]] = defaultdict(list)
         self.of_revision: defaultdict[int, list[Change]] = defaultdict(list)
@@ -66,21 +66,22 @@ class ChangeLog:
         return self.changes[-1].revision if self.changes else 0
 
     def at(self, key: str, revision: int) -> Change | None:
-        """The change that wrote the key's value at ``revision``; None if the key didn't exist."""
+        """Return the change that wrote the key's value as of ``revision``, or None if it didn't exist."""
         changes = self.of_key.get(key, [])
         index = bisect_right(changes, revision, key=lambda change: change.revision)
-        found = changes[index - 1] if index else None
-        return None if found is None or found.value is None else found
+        latest = changes[index - 1] if index else None
+        return None if latest is None or latest.value is None else latest
 
     def workload_revisions(self) -> set[int]:
-        """Revisions without a single-key operation: of the workloads' keys, or of locks, which can't be
-        watched.
+        """Return the revisions without a single-key operation.
+
+        They belong to the workloads' keys, or to locks, which can't be watched.
         """
         single_key = {change.revision for change in self.changes if change.key < FIRST_KEY}
         return set(range(1, self.last_revision + 1)) - single_key
 
     def check(self) -> list[str]:
-        """Revisions must be in order, and versions consistent. Returns violations."""
+        """Check that revisions are in order and versions are consistent, and return the violations."""
         violations = []
         previous = 0
         for change in self.changes:
@@ -101,7 +102,7 @@ class ChangeLog:
 
 
 async def read_change_log(node: Node, last: int) -> ChangeLog:
-    """Read the changes up to revision ``last`` from one node. Raises AssertionError."""
+    """Read the changes up to revision ``last`` from one node. Raise AssertionError if the watch fails."""
     changes: list[Change] = []
     url = f"{node.url}/v1/watch?prefix=&from=1"
     headers = {"Accept": "application/x-ndjson", **credentials()}
@@ -128,7 +129,7 @@ async def read_change_log(node: Node, last: int) -> ChangeLog:
 
 
 async def read_change_logs(nodes: Sequence[Node], last: int) -> tuple[ChangeLog, list[str]]:
-    """Return the first node's log, and violations: its own, and differences to those of the other nodes."""
+    """Return the first node's log, and as violations its inconsistencies and differences from other nodes."""
     first, *others = await asyncio.gather(*(read_change_log(node, last) for node in nodes))
     violations = first.check()[:MAX_REPORTED]
     for node, other in zip(nodes[1:], others, strict=True):
@@ -136,15 +137,16 @@ async def read_change_logs(nodes: Sequence[Node], last: int) -> tuple[ChangeLog,
             differences = (
                 pair for pair in zip(other.changes, first.changes, strict=False) if pair[0] != pair[1]
             )
-            found, expected = next(differences, (len(other.changes), len(first.changes)))
-            violations.append(f"{node.name} has {found} in its history, {nodes[0].name} has {expected}")
+            actual, expected = next(differences, (len(other.changes), len(first.changes)))
+            violations.append(f"{node.name} has {actual} in its history, {nodes[0].name} has {expected}")
     return first, violations
 
 
 def check_history(log: ChangeLog, history: History, times: RevisionTimes) -> list[str]:
-    """Compare the log with single-key operations. Every acknowledged write must be in the log at its
-    revision, and every change must come from a request. No client may see a revision before its write was
-    requested.
+    """Compare the log with the single-key operations, and return the violations.
+
+    Every acknowledged write must be in the log at its revision, and every change must come from a request. No
+    client may see a revision before its write was requested.
     """
     acknowledged: set[int] = set()
     unknown: set[tuple[str, str | None]] = set()
@@ -161,11 +163,11 @@ def check_history(log: ChangeLog, history: History, times: RevisionTimes) -> lis
         if not operation.has_changed_store or revision is None:
             continue
         acknowledged.add(revision)
-        found = log.of_revision.get(revision, [])
-        if [(change.key, change.value) for change in found] != [(key, value)] or not _same_version(
-            operation.result, found
+        changes = log.of_revision.get(revision, [])
+        if [(change.key, change.value) for change in changes] != [(key, value)] or not _same_version(
+            operation.result, changes
         ):
-            violations.append(f"acknowledged {Change(revision, key, value)}, but found {found}")
+            violations.append(f"acknowledged {Change(revision, key, value)}, but found {changes}")
         if times.first_seen(revision) < operation.call:
             violations.append(f"revision {revision} was seen before {action} was requested")
     for change in log.changes:
@@ -178,7 +180,7 @@ def check_history(log: ChangeLog, history: History, times: RevisionTimes) -> lis
     return violations[:MAX_REPORTED]
 
 
-def _same_version(result: Any, found: Iterable[Change]) -> bool:
+def _same_version(result: Any, changes: Iterable[Change]) -> bool:
     return isinstance(result, DeleteResult) or all(
-        isinstance(result, WriteResult) and result.version in (None, change.version) for change in found
+        isinstance(result, WriteResult) and result.version in (None, change.version) for change in changes
     )

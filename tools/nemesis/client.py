@@ -1,4 +1,4 @@
-"""Clients that send requests to all nodes in turn, and the processes in which they run."""
+"""Base classes for clients that spread their requests over all nodes, and helpers for client processes."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from tools.nemesis.request_log import Recorder, Request
 # In reality, clients run on other machines. Here they must not slow down the nodes.
 NICENESS = 5
 SWITCH_PROBABILITY = 0.05
-FAILURE_PAUSE_S = 0.05  # a stopped node refuses connections at once
+FAILURE_PAUSE_S = 0.05  # a stopped node refuses connections immediately
 
 
 class Client:
-    """Switches to another node now and then, and after a failure."""
+    """A client that switches to a random node occasionally, and after each failure."""
 
     def __init__(self, name: str, nodes: list[str], rng: random.Random) -> None:
-        """``nodes``: HOST:PORT of each. The caller may change the list."""
+        """Create a client for ``nodes``, a list of HOST:PORT addresses that the caller may update later."""
         self.name = name
         self.rng = rng
         self._nodes = nodes
@@ -37,7 +37,7 @@ class Client:
         self.node = rng.choice(nodes)
 
     def connection(self) -> Connection:
-        """To the current node."""
+        """Return the connection to the current node, creating it if necessary."""
         if self.node not in self._connections:
             host, port = self.node.rsplit(":", 1)
             self._connections[self.node] = Connection(host, int(port))
@@ -58,7 +58,10 @@ class Client:
 
 
 class WorkloadClient(Client):
-    """Records its requests. ``errors``: statuses that its requests may return, besides ``UNAVAILABLE``."""
+    """A client that records its requests.
+
+    ``errors`` lists the error statuses that the workload expects, besides ``UNAVAILABLE``.
+    """
 
     errors: tuple[int, ...] = ()
 
@@ -82,19 +85,23 @@ class WorkloadClient(Client):
         timeout_ms: int = 1_000,
         wait_ms: int = 0,
     ) -> Request:
-        """Send a request once, and record it. ``wait_ms``: how long the server may wait in addition to its
-        timeout. Raises UnexpectedResponse.
+        """Send a request once, and record it.
+
+        ``wait_ms`` is how long the server may wait in addition to its timeout.
+
+        Raises:
+            UnexpectedResponse: The response has an error status that the workload doesn't expect.
         """
         target = f"{path}?{urlencode({**(query or {}), 'timeout': f'{timeout_ms}ms'})}"
         body = b"" if document is None else json.dumps(document).encode()
         params = params or {}
         timeout_s = (timeout_ms + wait_ms) / 1000 + EXTRA_TIMEOUT_S
-        call = time.monotonic()
+        call_time = time.monotonic()
         try:
             response = await self.connection().request(method, target, timeout_s, headers or {}, body)
         except (NotSent, NoResponse) as error:
             outcome = RecordedOutcome.FAIL if isinstance(error, NotSent) else RecordedOutcome.UNKNOWN
-            request = Request(self.name, kind, call, math.inf, outcome, params=params)
+            request = Request(self.name, kind, call_time, math.inf, outcome, params=params)
         else:
             outcome = RecordedOutcome.OK
             if response.status in UNAVAILABLE:
@@ -107,23 +114,23 @@ class WorkloadClient(Client):
                 raise UnexpectedResponse(
                     f"{method} {target} {body!r}: {response.status} {response.body[:300]!r}"
                 )
-            end = time.monotonic() if outcome is not RecordedOutcome.UNKNOWN else math.inf
-            request = Request(self.name, kind, call, end, outcome, response.status, params, response.json)
+            return_time = time.monotonic() if outcome is not RecordedOutcome.UNKNOWN else math.inf
+            request = Request(
+                self.name, kind, call_time, return_time, outcome, response.status, params, response.json
+            )
         self.record(request)
         return request
 
 
 async def follow_members(nodes: list[str], stopping: asyncio.Event) -> None:
-    """Update ``nodes`` from the lines of standard input, and set ``stopping`` at its end."""
+    """Update ``nodes`` from each line of standard input, and set ``stopping`` at EOF."""
     while line := await asyncio.to_thread(sys.stdin.readline):
         nodes[:] = line.strip().split(",")
     stopping.set()
 
 
 def run_process(run: Callable[[], Coroutine[Any, Any, None]]) -> int:
-    """Run clients. Return the exit code: 1 after an UnexpectedResponse, which is printed to standard
-    error.
-    """
+    """Run the clients, and return the exit code. Print any UnexpectedResponse to stderr, and return 1."""
     os.nice(NICENESS)
     try:
         asyncio.run(run())
@@ -137,9 +144,9 @@ def run_process(run: Callable[[], Coroutine[Any, Any, None]]) -> int:
 
 
 def flatten(error: Exception) -> Iterator[Exception]:
-    """The exceptions in a group and its subgroups."""
+    """Yield the leaf exceptions of a possibly nested exception group."""
     if isinstance(error, ExceptionGroup):
-        for each in error.exceptions:
-            yield from flatten(each)
+        for child in error.exceptions:
+            yield from flatten(child)
     else:
         yield error

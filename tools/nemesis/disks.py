@@ -17,8 +17,9 @@ DETACH_DEADLINE_S = 10.0
 
 @asynccontextmanager
 async def fdatasync_fault(node: Node, directory: Path, injection: str) -> AsyncIterator[Path]:
-    """Inject a fault into the node's fdatasync calls with strace. Yields strace's output file, which is
-    complete at the end.
+    """Inject a fault into the node's fdatasync calls with strace.
+
+    Yields the path of strace's output, which is complete once the context exits.
     """
     output = directory / f"{node.name}.strace"
     command = ["strace", "-f", *strace_options(injection, output), "-p", str(node.pid)]
@@ -46,5 +47,5 @@ def fill_disk(path: Path) -> None:
 
 
 def has_reserve(data_dir: Path) -> bool:
-    """Whether its node has reserved space for a full disk. Until then, it needs free space to start."""
+    """Return whether the node has reserved space for a full disk. If not, it needs free space to start."""
     return any(data_dir.glob("RESERVE.*"))

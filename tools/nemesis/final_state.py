@@ -46,8 +46,11 @@ class NodeState:
 
 
 async def read_final_state(groups: Sequence[Cluster]) -> tuple[Data, History, list[str]]:
-    """Wait until the nodes of each group have applied the same entries. Return the data, the operations that
-    read it, and violations. The data is empty if the nodes don't get there.
+    """Wait until the nodes of each group have applied the same entries, then read and compare their data.
+
+    Returns:
+        The data, the operations that read it, and the violations. The data is empty if the nodes don't
+        converge.
     """
     nodes = [node for group in groups for node in group.nodes]
     try:
@@ -58,30 +61,34 @@ async def read_final_state(groups: Sequence[Cluster]) -> tuple[Data, History, li
     except (AssertionError, TimeoutError) as error:
         statuses = {node.name: await groups[0].status(node) for node in nodes}
         return {}, [], [f"The nodes don't converge: {error}; {statuses}"]
-    if len(groups) > 1:  # each has its own revisions
-        states = {name: NodeState((0, s.stale[1]), (0, s.linearizable[1])) for name, s in states.items()}
+    if len(groups) > 1:  # each group has its own revisions
+        states = {
+            name: NodeState((0, state.stale[1]), (0, state.linearizable[1])) for name, state in states.items()
+        }
     violations = [violation for group in groups for violation in await check_members(group)]
     return states[nodes[0].name].linearizable[1], operations, [*violations, *compare_states(states)]
 
 
 async def _until_equal(cluster: Cluster) -> None:
-    """Raises AssertionError."""
+    """Wait until all nodes have applied the same entries. Raise AssertionError on timeout."""
 
-    async def equal() -> bool:
+    async def has_converged() -> bool:
         statuses = [await cluster.status(node) for node in cluster.nodes]
         names = ("last_applied", "commit_index", "last_index")
-        return len({tuple(s[name] for name in names) if s else None for s in statuses}) == 1 and all(statuses)
+        return len(
+            {tuple(status[name] for name in names) if status else None for status in statuses}
+        ) == 1 and all(statuses)
 
-    await until(equal, "all nodes have applied the same entries", SETTLE_DEADLINE_S)
+    await until(has_converged, "all nodes have applied the same entries", SETTLE_DEADLINE_S)
 
 
 async def check_members(cluster: Cluster) -> list[str]:
-    """Every node must know that exactly these nodes are the voters."""
+    """Check that every node reports exactly the cluster's nodes as voters, and return the violations."""
     expected = sorted(node.name for node in cluster.nodes)
-    found = {node.name: await voters(cluster, node) for node in cluster.nodes}
+    voters_by_node = {node.name: await voters(cluster, node) for node in cluster.nodes}
     return [
         f"{name} has the members {members}, not {expected}"
-        for name, members in found.items()
+        for name, members in voters_by_node.items()
         if members != expected
     ]
 
@@ -96,7 +103,13 @@ async def _read_states(nodes: Sequence[Node]) -> tuple[dict[str, NodeState], His
 
 
 async def _list_all(node: Node, history: History, *, stale: bool) -> tuple[int, Data]:
-    """Add listings of single-key operations' keys to ``history``. Raises AssertionError if the node fails."""
+    """List all keys on ``node``, and return the revision and the data.
+
+    Listings of the single-key workload's keys are appended to ``history``.
+
+    Raises:
+        AssertionError: A listing failed.
+    """
     connection = Connection(node.host, node.port)
     items: dict[bytes, Item] = {}
     revision = 0
@@ -119,43 +132,44 @@ async def _list_all(node: Node, history: History, *, stale: bool) -> tuple[int, 
 
 
 def compare_states(states: Mapping[str, NodeState]) -> list[str]:
-    """All data and revisions must equal the first node's stale ones."""
+    """Return a violation for each listing that differs from the first node's stale listing."""
     violations = []
     (first, reference), *_ = states.items()
     expected_revision, expected = reference.stale
     for name, state in states.items():
-        for what, found in (("stale", state.stale), ("linearizable", state.linearizable)):
-            if found == reference.stale:
+        for level, listing in (("stale", state.stale), ("linearizable", state.linearizable)):
+            if listing == reference.stale:
                 continue
-            revision, data = found
+            revision, data = listing
             keys = sorted(key for key in data.keys() | expected.keys() if data.get(key) != expected.get(key))
-            shown = [f"{key!r}: {data.get(key)} not {expected.get(key)}" for key in keys[:MAX_REPORTED]]
+            differences = [f"{key!r}: {data.get(key)} not {expected.get(key)}" for key in keys[:MAX_REPORTED]]
             violations.append(
-                f"{name}'s {what} data at revision {revision} differs from {first}'s at {expected_revision}"
-                f" in {len(keys)} keys: {'; '.join(shown)}"
+                f"{name}'s {level} data at revision {revision} differs from {first}'s at {expected_revision}"
+                f" in {len(keys)} keys: {'; '.join(differences)}"
             )
     return violations
 
 
 def find_lost_writes(history: History, data: Data) -> list[str]:
-    """For every key, ``data`` must have the last acknowledged write, or a later one with an unknown
-    outcome.
+    """Return a violation for each key whose last acknowledged write is missing from ``data``.
+
+    A later write with an unknown outcome may have overwritten it, which is not a violation.
     """
-    last: dict[bytes, tuple[int, Operation]] = {}
-    unknown: defaultdict[bytes, int] = defaultdict(int)
+    last_writes: dict[bytes, tuple[int, Operation]] = {}
+    unknown_counts: defaultdict[bytes, int] = defaultdict(int)
     for operation in history:
         key = operation.key
         if key is None or operation.is_read_only:
             continue
         if operation.outcome is RecordedOutcome.UNKNOWN:
-            unknown[key] += 1
+            unknown_counts[key] += 1
         revision = operation.revision
-        if operation.has_changed_store and revision is not None and revision > last.get(key, (0,))[0]:
-            last[key] = (revision, operation)
+        if operation.has_changed_store and revision is not None and revision > last_writes.get(key, (0,))[0]:
+            last_writes[key] = (revision, operation)
     violations = []
-    for key, (revision, operation) in sorted(last.items()):
+    for key, (revision, operation) in sorted(last_writes.items()):
         item = data.get(key)
-        overwritten = unknown[key] and (item is None or (item.mod_revision or 0) > revision)
+        overwritten = unknown_counts[key] and (item is None or (item.mod_revision or 0) > revision)
         if not _is_result(item, revision, operation) and not overwritten:
             violations.append(
                 f"{key!r}: acknowledged {operation.action} at revision {revision}, but found {item}"

@@ -1,9 +1,8 @@
-"""A store of one or more groups of nodes. Faults affect any group, while shards move between them.
+"""The store under test: one or more groups of nodes, with faults in any group and shard moves between them.
 
-- Each group has a ``Nemesis`` of its own, and hosts that no other group uses until it is removed.
-- One fault at a time adds and removes groups, and it keeps their number. Shards move at any time.
-- A change of the groups that isn't complete after ``MOVES_DEADLINE_S`` is a violation: no fault lasts that
-  long.
+- Each group has its own ``Nemesis``, and exclusive use of its hosts until the group is removed.
+- Only one fault at a time adds and removes groups, and it preserves the group count. Shards move at any time.
+- Adding or removing a group must complete within ``MOVES_DEADLINE_S``, because no fault lasts that long.
 """
 
 from __future__ import annotations
@@ -34,28 +33,29 @@ from tools.nemesis.plan import GROUP_FAULTS, Fault, Kind
 from tools.nemesis.single_key import draw_key
 from tools.nemesis.workloads import BUSY_KEYS
 
-MOVED_KEYS = 3  # whose shards one fault moves: so many single keys, and as many of the other workloads
-ONE_WAY = 0.4  # probability that two groups are cut in one direction only
+# a fault moves the shards of this many single keys, and of as many other workloads' keys
+MOVED_KEYS = 3
+ONE_WAY = 0.4  # probability that two groups are partitioned in one direction only
 ABORT = 0.3  # probability that a move is aborted
 NOT_FOUND = 404
 CONFLICT = 409
 REQUEST_TIMEOUT_S = 3.0
-MOVES_DEADLINE_S = 120.0  # of many shards, on a busy machine
+MOVES_DEADLINE_S = 120.0  # enough to move many shards on a busy machine
 POLL_S = 0.2
 FAULT_LOG = "faults.log"
 
 
 @dataclass(slots=True, eq=False)
 class Group:
-    """``has_joined``: it belongs to the store, so clients use its nodes. ``faults``: of how many its nodes
-    suffer now.
-    """
+    """A group of nodes, with its hosts and its nemesis."""
 
     name: str
     hosts: list[Host]
     cluster: Cluster
     nemesis: Nemesis
+    # whether the group is part of the store, so that clients use its nodes
     has_joined: bool = False
+    # number of faults in progress
     faults: int = 0
 
 
@@ -71,14 +71,18 @@ class Groups:
         small_disks: Sequence[Host],
         make_members: Callable[[Sequence[Host], str], Membership],
     ) -> None:
-        """``hosts``: for each group that can exist at one time. ``small_disks``: those with a small
-        filesystem. ``make_members``: plans the nodes of a group; it gets the first part of their names.
+        """Create a store with no groups.
+
+        Args:
+            hosts: A set of hosts for each group that can exist at the same time.
+            small_disks: The hosts with a small filesystem.
+            make_members: Creates a group's nodes, given their hosts and their name prefix.
         """
         self.log = FaultLog(directory / FAULT_LOG)
         self._directory = directory
         self.groups: list[Group] = []  # the home cluster first
         self.members: list[Node] = []  # of all groups
-        self._memberships: list[Membership] = []  # of all groups that there ever were
+        self._memberships: list[Membership] = []  # including removed groups
         self.on_change: Callable[[], None] = lambda: None  # called when ``members`` has changed
         self.injected: Counter[str] = Counter()  # by kind
         self.skipped: Counter[str] = Counter()
@@ -94,7 +98,7 @@ class Groups:
 
     @property
     def clusters(self) -> list[Cluster]:
-        """The home cluster first."""
+        """The groups' clusters, starting with the home cluster."""
         return [group.cluster for group in self.groups]
 
     @property
@@ -108,7 +112,7 @@ class Groups:
             group.nemesis.check_processes()
 
     async def inject(self, fault: Fault) -> str | None:
-        """As ``Nemesis.inject``, in any group."""
+        """Inject a group fault, or pass any other fault to ``Nemesis.inject`` in a random group."""
         if fault.kind not in GROUP_FAULTS:
             group = self._rng.choice([group for group in self.groups if group.has_joined])
             group.faults += 1
@@ -137,17 +141,17 @@ class Groups:
         return affected
 
     async def _partition(self, fault: Fault) -> str:
-        one, *others = self._rng.sample(self.groups, len(self.groups))
+        isolated, *others = self._rng.sample(self.groups, len(self.groups))
         if fault.kind is Kind.CUT_GROUPS:
             del others[1:]
-        pairs = both_ways(one.hosts, [host for other in others for host in other.hosts])
+        pairs = both_ways(isolated.hosts, [host for other in others for host in other.hosts])
         is_one_way = fault.kind is Kind.CUT_GROUPS and fault.severity < ONE_WAY
         if is_one_way:
-            pairs = [(source, target) for source, target in pairs if source in one.hosts]
+            pairs = [(source, target) for source, target in pairs if source in isolated.hosts]
         self._network.block(pairs, reset=fault.resets)
         await pause(fault.duration_s)
         self._network.unblock(pairs)
-        return f"{one.name}{'>' if is_one_way else '|'}{','.join(other.name for other in others)}"
+        return f"{isolated.name}{'>' if is_one_way else '|'}{','.join(other.name for other in others)}"
 
     # -- groups --------------------------------------------------------------------------------------------
 
@@ -160,10 +164,12 @@ class Groups:
         membership = self._make_members(hosts, f"{name}-n")
         cluster = Cluster(membership.members, self._session, self._directory)
         nemesis = Nemesis(cluster, membership, self._network, self._small_disks, self.log)
-        nemesis.injected, nemesis.skipped, nemesis.violations = self.injected, self.skipped, self.violations
+        nemesis.injected = self.injected
+        nemesis.skipped = self.skipped
+        nemesis.violations = self.violations
         group = Group(name, list(hosts), cluster, nemesis)
         nemesis.other_hosts = lambda: [
-            host for each in self.groups if each is not group for host in each.hosts
+            host for other in self.groups if other is not group for host in other.hosts
         ]
         for node in cluster.nodes:
             nemesis.start(node)
@@ -173,13 +179,13 @@ class Groups:
         return group
 
     def join(self, group: Group) -> None:
-        """Clients may use its nodes from now on."""
+        """Make the group's nodes available to clients."""
         group.has_joined = True
         self._note_members()
 
     @property
     def all_nodes(self) -> list[Node]:
-        """Including those of former groups."""
+        """All nodes, including former members and the nodes of removed groups."""
         return [node for membership in self._memberships for node in membership.all_nodes]
 
     def _note_members(self) -> None:
@@ -198,7 +204,7 @@ class Groups:
         return group.name
 
     async def _remove(self) -> str:
-        """Remove the oldest group but the home cluster, and its nodes. Return its name."""
+        """Remove the oldest group other than the home cluster, and destroy its nodes. Return its name."""
         group = self.groups[1]
         await self._request("DELETE", f"/v1/groups/{group.name}")
         await self.until_settled(without=group.name)
@@ -214,14 +220,14 @@ class Groups:
     # -- shards --------------------------------------------------------------------------------------------
 
     async def _move_shards(self, fault: Fault) -> str:
-        """Move the shards of keys that clients use now."""
+        """Move the shards of keys that clients are currently using."""
         keys = [draw_key(self._rng, time.monotonic()) for _ in range(MOVED_KEYS)]
         keys += [key.encode() for key in self._rng.sample(BUSY_KEYS, MOVED_KEYS)]
         shards = set(map(shard_of_key, keys))
         for shard in shards:
             # If the group is being removed, the shard stays.
-            to = self._rng.choice([group.name for group in self.groups if group.has_joined])
-            await self._request("PUT", f"/v1/moves/{shard}", {"to": to})
+            target_group = self._rng.choice([group.name for group in self.groups if group.has_joined])
+            await self._request("PUT", f"/v1/moves/{shard}", {"to": target_group})
         if fault.severity < ABORT:
             for shard in shards:
                 await self._request("DELETE", f"/v1/moves/{shard}")
@@ -230,12 +236,13 @@ class Groups:
         return ",".join(map(str, sorted(shards)))
 
     async def until_settled(self, without: str = "") -> None:
-        """Wait until no shard moves, according to all nodes of the home cluster. ``without``: the name of a
-        group that is removed by then. Raises AssertionError.
+        """Wait until all nodes of the home cluster report that no shard is moving.
+
+        If ``without`` names a group, also wait for its removal. Raises AssertionError on timeout.
         """
         home = self.groups[0].cluster
 
-        async def settled() -> bool:
+        async def is_settled() -> bool:
             for node in home.nodes:
                 try:
                     reply = await home.request(
@@ -244,36 +251,39 @@ class Groups:
                 except (aiohttp.ClientError, TimeoutError):
                     return False
                 body = reply.body
-                if reply.status != 200 or any(each["moves_to"] or each["wanted"] for each in body["shards"]):
+                if reply.status != 200 or any(
+                    shard["moves_to"] or shard["wanted"] for shard in body["shards"]
+                ):
                     return False
                 if without in [group["name"] for group in body["groups"]]:
-                    if any(each["group"] == without and each["refusal"] for each in body["shards"]):
+                    if any(shard["group"] == without and shard["refusal"] for shard in body["shards"]):
                         # A fault has filled the target's disks. An operator then repeats the command.
                         await self._request("DELETE", f"/v1/groups/{without}")
                     return False
             return True
 
-        await until(settled, f"no shard moves {without and f'and {without} is removed'}", MOVES_DEADLINE_S)
+        await until(is_settled, f"no shard moves {without and f'and {without} is removed'}", MOVES_DEADLINE_S)
 
     async def _request(self, method: str, path: str, body: dict[str, Any] | None = None) -> None:
-        """Repeat the request until a node of any group has done it, or finds nothing to do it with. Raises
-        AssertionError.
+        """Retry the request on random nodes until it succeeds or there is nothing to do.
+
+        Raises AssertionError on timeout or on an unexpected status.
         """
         target = f"{path}?timeout={REQUEST_TIMEOUT_S:g}s"
         timeout = aiohttp.ClientTimeout(REQUEST_TIMEOUT_S + EXTRA_TIMEOUT_S)
         deadline = time.monotonic() + CHANGE_DEADLINE_S
         while True:
             node = self._rng.choice(self.members)
-            answer = ""
+            last_error = ""
             try:
                 reply = await self.groups[0].cluster.request(method, node, target, json=body, timeout=timeout)
-                # Its group is being removed, so the shard can't stay.
-                is_refused = method == "DELETE" and reply.status == CONFLICT
-                if reply.status in (200, NOT_FOUND) or is_refused:
+                # A move can't be aborted if the shard's group is being removed.
+                is_rejected = method == "DELETE" and reply.status == CONFLICT
+                if reply.status in (200, NOT_FOUND) or is_rejected:
                     return
                 assert reply.status in UNAVAILABLE, f"{method} {path}: {reply}"
-                answer = str(reply.body)
+                last_error = str(reply.body)
             except (aiohttp.ClientError, TimeoutError) as error:
-                answer = repr(error)
-            assert time.monotonic() < deadline, f"Timed out: {method} {path} {body or ''}: {answer}"
+                last_error = repr(error)
+            assert time.monotonic() < deadline, f"Timed out: {method} {path} {body or ''}: {last_error}"
             await pause(POLL_S)

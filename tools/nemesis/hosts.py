@@ -14,7 +14,7 @@ from raftkv.launcher import reserve_ports
 
 @dataclass(slots=True, eq=False)
 class Host:
-    """The last four fields are set by the network (``network``)."""
+    """A host for one node. The ``network`` module sets the last four fields."""
 
     name: str
     port: int
@@ -27,6 +27,6 @@ class Host:
 
 
 def make_hosts(directory: Path, count: int) -> list[Host]:
-    """h1, h2, ..., on free ports, with their disks in ``directory``."""
+    """Create hosts h1, h2, ... on free ports, with their disks in ``directory``."""
     ports = reserve_ports(2 * count)
     return [Host(f"h{i + 1}", ports[i], ports[count + i], directory) for i in range(count)]

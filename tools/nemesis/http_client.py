@@ -1,4 +1,4 @@
-"""Operations on single keys as HTTP requests, and how a history records their outcome.
+"""An HTTP client for single-key operations, which reports their outcomes for the history.
 
 A request is never retried. If it was certainly not sent, it failed; if it may have been sent, but there was
 no response, its outcome is unknown. Times are from ``time.monotonic``, which all processes of a machine
@@ -50,8 +50,9 @@ async def perform(
     timeout_ms: int,
     consistency: Mapping[str, str] | None = None,
 ) -> Operation:
-    """Send the request for ``action``, and return the operation for the history. ``consistency``: further
-    query parameters of a read. Raises UnexpectedResponse.
+    """Send the request for ``action``, and return the operation for the history.
+
+    ``consistency`` holds extra query parameters for a read. Raises UnexpectedResponse.
     """
     method, path, query, headers, body = _request(action)
     target = f"{path}?{urlencode({**query, **(consistency or {}), 'timeout': f'{timeout_ms}ms'})}"
@@ -73,7 +74,7 @@ async def perform(
 
 
 def _request(action: Action) -> tuple[str, str, dict[str, str], dict[str, str], bytes]:
-    """Method, path, query, headers, body."""
+    """Return the method, path, query, headers and body for ``action``."""
     stale = {"consistency": "stale"} if isinstance(action, Get | List) and action.stale else {}
     match action:
         case Put(key, value, condition):

@@ -1,10 +1,8 @@
-"""The lease workload: leases are granted, renewed for a while, and then left alone or revoked. Each has a
-key.
+"""The lease workload: clients grant a lease, attach a key, renew the lease, and then abandon or revoke it.
 
 A lease must not expire before its TTL has passed since the last successful grant or keepalive *was sent*.
-(All processes share one clock here.) A client can see that it has expired in two ways: by the error "no such
-lease", or by a revision at which its key was deleted, or a later one. At the end, all leases must have
-expired.
+(All processes share one clock here.) A client observes expiry in two ways: it gets a "no such lease" error,
+or it sees a revision at or after the deletion of the lease's key. At the end, all leases must have expired.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from tools.nemesis.request_log import PREFIX, Request, RevisionTimes, select
 KEYS = f"{PREFIX}lease/"
 TTLS_MS = (600, 1_000, 2_000)
 MAX_KEEPALIVES = 8
-# After the last keepalive and the last repair. A new leader may restart the TTL.
+# Measured from the last keepalive and the last repair. A new leader may restart the TTL.
 EXPIRY_DEADLINE_S = 2 * max(TTLS_MS) / 1000 + 4.0
 NO_SUCH_LEASE = "no_such_lease"
 
@@ -79,18 +77,18 @@ class LeaseClient(WorkloadClient):
 
 async def all_expired(cluster: Cluster) -> None:
     """Wait until there are no leases. Raises AssertionError."""
-    left: list[object] = []
+    remaining: list[object] = []
 
     async def none_left() -> bool:
         reply = await cluster.request("GET", cluster.nodes[0], "/v1/leases?timeout=2s")
-        left[:] = reply.body.get("leases", [reply])
-        return not left
+        remaining[:] = reply.body.get("leases", [reply])
+        return not remaining
 
     try:
         await cluster.until(none_left, "all leases have expired", EXPIRY_DEADLINE_S)
     except AssertionError as error:
         raise AssertionError(
-            f"leases not expired {EXPIRY_DEADLINE_S:g} s after the last keepalive: {left[:5]}"
+            f"leases not expired {EXPIRY_DEADLINE_S:g} s after the last keepalive: {remaining[:5]}"
         ) from error
 
 
@@ -103,27 +101,30 @@ class _Lease:
 
     name: str = ""
     valid_until: float = -math.inf
-    revoked: float = math.inf  # when that was requested
+    revoked: float = math.inf  # when revocation was requested
     expired: list[tuple[float, str]] = field(default_factory=list)  # when and how a client noticed
 
     def renew(self, request: Request) -> None:
         self.valid_until = max(self.valid_until, request.call + request.params["ttl_ms"] / 1000)
 
     def violations(self) -> Iterator[str]:
-        time, how = min(self.expired, default=(math.inf, ""))
+        time, evidence = min(self.expired, default=(math.inf, ""))
         if time < min(self.valid_until, self.revoked):
-            yield f"{self.name} expired at least {self.valid_until - time:.3f} s early: {how}"
+            yield f"{self.name} expired at least {self.valid_until - time:.3f} s early: {evidence}"
 
 
 def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
-    """Return the violations that show without the change log. ``data``: after all leases have expired."""
+    """Return the violations that are detectable without the change log.
+
+    ``data`` is the store's content after all leases have expired.
+    """
     early = [violation for lease in _leases(requests).values() for violation in lease.violations()]
-    left = [key.decode() for key in data if key.startswith(KEYS.encode())]
-    return early + [f"{key} exists after all leases have expired" for key in left]
+    remaining_keys = [key.decode() for key in data if key.startswith(KEYS.encode())]
+    return early + [f"{key} exists after all leases have expired" for key in remaining_keys]
 
 
 def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
-    """Return the differences to the change log."""
+    """Return the discrepancies between the requests and the change log."""
     leases = _leases(requests)
     for lease in leases.values():
         lease.expired.clear()  # see ``check_responses``
@@ -136,7 +137,7 @@ def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> 
 
 
 def _leases(requests: Sequence[Request]) -> defaultdict[object, _Lease]:
-    """By id."""
+    """Reconstruct the leases from the requests, keyed by lease id."""
     leases: defaultdict[object, _Lease] = defaultdict(_Lease)
     for request in select(requests, "grant", "put", "keepalive", "read", "revoke"):
         lease_id = request.response.get("lease") or request.params.get("lease")
@@ -156,7 +157,10 @@ def _leases(requests: Sequence[Request]) -> defaultdict[object, _Lease]:
 def _check_put(
     request: Request, leases: defaultdict[object, _Lease], log: ChangeLog, times: RevisionTimes
 ) -> Iterator[str]:
-    """Its key must exist as long as the lease. A put with a TTL makes its own lease."""
+    """Check a put against the change log, and record its key's deletion as the lease's expiry.
+
+    The key must exist as long as the lease. A put with a TTL creates its own lease.
+    """
     if not request.ok:
         return
     changes = log.of_key.get(request.params["key"], [])

@@ -1,13 +1,12 @@
-"""The lock workload: clients compete for locks, write with fencing tokens, and sometimes pause while they
-hold a lock.
+"""The lock workload: clients compete for locks, write with fencing tokens, and sometimes stall as holders.
 
 A lock is acquired with a TTL, or with an existing lease. A client *holds* it from each response (to an
 acquisition or a keepalive) until the TTL has passed since the lease's last successful grant or keepalive was
 sent, or until it sends a release. No two clients may hold a lock at the same time, and fencing tokens must
-grow.
+increase.
 
-Writes go to a key with the last writer's token, which a transaction compares. It must accept the holder's
-token, and reject tokens that are older than the last writer's.
+Writes go to a key that stores the last writer's token. A transaction compares the tokens: it must accept the
+holder's token, and reject tokens that are older than the last writer's.
 """
 
 from __future__ import annotations
@@ -56,7 +55,7 @@ class LockClient(WorkloadClient):
         return await self._acquire({"ttl": f"{TTL_MS}ms"}, wait_ms, {"lock": lock, "ttl_ms": TTL_MS})
 
     async def _acquire_with_lease(self, lock: str) -> Request:
-        """The client must renew the lease while it waits, so it waits in several short requests."""
+        """Grant a lease and acquire the lock, waiting in short requests to renew the lease in between."""
         params: dict[str, Any] = {"lock": lock, "ttl_ms": TTL_MS}
         grant = {"ttl": f"{TTL_MS}ms", "key": lock}
         request = await self.send("grant for a lock", "POST", "/v1/leases", grant, params=params)
@@ -74,7 +73,7 @@ class LockClient(WorkloadClient):
         return replace(request, outcome=RecordedOutcome.FAIL)
 
     async def _acquire(self, document: dict[str, Any], wait_ms: int, params: dict[str, Any]) -> Request:
-        """``params["renewed"]``: when an existing lease was last renewed."""
+        """Send an acquire request. With an existing lease, ``params["renewed"]`` is its last renewal."""
         path = f"/v1/locks/{params['lock']}"
         query = {"wait": f"{wait_ms}ms"}
         return await self.send("acquire", "POST", path, document, query=query, params=params, wait_ms=wait_ms)
@@ -97,7 +96,7 @@ class LockClient(WorkloadClient):
 
 
 def fenced_write(params: dict[str, Any]) -> dict[str, Any]:
-    """A transaction that writes the token, unless the key has a larger one."""
+    """Build a transaction that writes the token, unless the key holds a larger token."""
     key = f"{FENCED_KEYS}{params['lock']}"
     value = f"{params['token']:012}"
     return {
@@ -111,7 +110,7 @@ def fenced_write(params: dict[str, Any]) -> dict[str, Any]:
 
 @dataclass(frozen=True, slots=True, order=True)
 class Hold:
-    """``client`` certainly holds the lock from ``start`` to ``end``."""
+    """An interval during which ``client`` certainly holds the lock."""
 
     start: float
     end: float
@@ -123,9 +122,10 @@ class Hold:
 
 
 def holds_by_lock(requests: Sequence[Request]) -> dict[str, list[Hold]]:
-    """Sorted by start."""
+    """Return each lock's hold intervals, sorted by start time."""
     released = {
-        (each.params["lock"], each.params["token"]): each.call for each in select(requests, "release")
+        (release.params["lock"], release.params["token"]): release.call
+        for release in select(requests, "release")
     }
     holds: defaultdict[str, list[Hold]] = defaultdict(list)
     for request in select(requests, "acquire", "renew lock"):
@@ -141,11 +141,11 @@ def holds_by_lock(requests: Sequence[Request]) -> dict[str, list[Hold]]:
         end = min(expires, released.get((request.params["lock"], token), expires))
         if request.end < end:
             holds[request.params["lock"]].append(Hold(request.end, end, token, request.client))
-    return {lock: sorted(each) for lock, each in holds.items()}
+    return {lock: sorted(intervals) for lock, intervals in holds.items()}
 
 
 def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
-    """Return the violations that show without the change log."""
+    """Return the violations that are detectable without the change log."""
     violations: list[str] = []
     holds = holds_by_lock(requests)
     owners: dict[tuple[str, int], str] = {}
@@ -163,7 +163,7 @@ def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
 
 
 def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
-    """Return the differences to the change log."""
+    """Return the discrepancies between the requests and the change log."""
     violations: list[str] = []
     for request in select(requests, "fenced write"):
         if request.ok and not request.response["succeeded"]:
@@ -204,9 +204,9 @@ def _check_writes(lock: str, writes: Sequence[Request], holds: Sequence[Hold], d
 def _check_logged(request: Request, log: ChangeLog) -> Iterator[str]:
     token = request.params["token"]
     lock = request.params["lock"]
-    found = [(change.key, change.value) for change in log.of_revision.get(request.revision or 0, [])]
-    if found != [(f"{FENCED_KEYS}{lock}", f"{token:012}")]:
-        yield f"a write with token {token} was acknowledged at {request.revision}, but found {found}"
+    logged = [(change.key, change.value) for change in log.of_revision.get(request.revision or 0, [])]
+    if logged != [(f"{FENCED_KEYS}{lock}", f"{token:012}")]:
+        yield f"a write with token {token} was acknowledged at {request.revision}, but found {logged}"
 
 
 def _check_fenced_key(lock: str, log: ChangeLog) -> Iterator[str]:

@@ -1,8 +1,8 @@
-"""The cluster's members and their hosts. Changes them through the API, and waits until a change is complete.
+"""The cluster's members and their hosts, and membership changes through the API.
 
-One change at a time: a change may erase a disk that the previous one still needs. Requests that the cluster
-can't process now (no leader or quorum, another change is in progress) are repeated, and counted. A change
-that isn't complete after ``CHANGE_DEADLINE_S`` is a bug: no fault lasts that long.
+Changes run one at a time, because a change may erase a disk that the previous change still needs. Requests
+that fail transiently (no leader or quorum, another change in progress) are retried and counted. A change that
+isn't complete after ``CHANGE_DEADLINE_S`` is a bug: no fault lasts that long.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from tools.nemesis.pause import pause
 
 PATH = "/v1/cluster/members"
 CHANGE_DEADLINE_S = 60.0
-REQUEST_TIMEOUT_S = 2.0  # of the server
+REQUEST_TIMEOUT_S = 2.0  # server-side timeout
 POLL_S = 0.1
 RETRYABLE = (409, *UNAVAILABLE)  # any other error is a bug
 
 
 class Membership:
-    """``responses``: counts of the responses to change requests."""
+    """The nodes of one cluster. ``responses`` counts the responses to membership change requests."""
 
     def __init__(
         self,
@@ -42,8 +42,14 @@ class Membership:
         consensus: Sequence[str] = (),
         prefix: str = "n",
     ) -> None:
-        """``directory``: for logs. ``options``: of every node. ``consensus``: values of that option, for the
-        nodes in turn. ``prefix``: of the nodes' names, before their numbers.
+        """Start with no members.
+
+        Args:
+            directory: Where the nodes' logs are written.
+            hosts: The hosts available to the nodes.
+            options: Command-line options for every node.
+            consensus: Values for ``--consensus``, assigned to the nodes round-robin.
+            prefix: The part of a node's name before its number.
         """
         self.certificates: Certificates | None = None  # None: without TLS
         self.members: list[Node] = []  # including a new node that is being added
@@ -59,7 +65,7 @@ class Membership:
         self._host_of: dict[str, Host] = {}
 
     def create_cluster(self, count: int, module: tuple[str, ...]) -> None:
-        """Create the initial members. ``module``: Python module, with arguments, that runs a node."""
+        """Create the initial members. ``module`` is the Python module, with arguments, that runs a node."""
         self._module = module
         names = [f"{self._prefix}{number}" for number in range(1, count + 1)]
         cluster = ",".join(f"{n}={host.peer_address}" for n, host in zip(names, self._hosts, strict=False))
@@ -70,7 +76,10 @@ class Membership:
         return self._host_of[node.name]
 
     def new_node(self) -> Node:
-        """Create a node with a new id on a free host. It must be started and added. Raises StopIteration."""
+        """Create a node with a new id on a free host. The caller must start and add the node.
+
+        Raises StopIteration if no host is free.
+        """
         used = [self.host_of(node) for node in self.members]
         host = next(host for host in self._hosts if host not in used)
         return self._create(host, join=",".join(node.url for node in self.members))
@@ -100,8 +109,8 @@ class Membership:
         return node
 
     def _security(self) -> tuple[str, ...]:
-        secrets = self.certificates
-        return () if secrets is None else ("--root-token-file", str(secrets.token_file))
+        certificates = self.certificates
+        return () if certificates is None else ("--root-token-file", str(certificates.token_file))
 
     def discard(self, node: Node) -> None:
         """Erase the disk of a stopped node that is no longer a member, and free its host."""
@@ -118,22 +127,24 @@ class Membership:
     # -- changes through the API ---------------------------------------------------------------------------
 
     async def add(self, cluster: Cluster, node: Node, *, replaces: Node | None = None) -> None:
-        """Wait until ``node`` is a voter, and ``replaces`` isn't a member. Raises AssertionError."""
+        """Add ``node``, and wait until it is a voter and ``replaces`` is gone. Raises AssertionError."""
         body: dict[str, Any] = {"id": node.name, "address": self.host_of(node).peer_address}
         if replaces is not None:
             body["replaces"] = replaces.name
         await self._change(cluster, "POST", PATH, body)
-        await self._wait_for_voters(cluster, {each.name for each in self.members if each is not replaces})
+        await self._wait_for_voters(
+            cluster, {member.name for member in self.members if member is not replaces}
+        )
 
     async def remove(self, cluster: Cluster, node: Node) -> None:
-        """Wait until ``node`` is removed. Raises AssertionError."""
+        """Remove ``node``, and wait until the change is complete. Raises AssertionError."""
         await self._change(cluster, "DELETE", f"{PATH}/{node.name}", None)
-        await self._wait_for_voters(cluster, {each.name for each in self.members if each is not node})
+        await self._wait_for_voters(cluster, {member.name for member in self.members if member is not node})
 
     async def _change(self, cluster: Cluster, method: str, path: str, body: dict[str, Any] | None) -> None:
-        """Repeat the request until it succeeds. Repeating a change that was made succeeds, too."""
+        """Retry a membership change until it succeeds. The request is idempotent."""
 
-        async def accepted(node: Node) -> bool:
+        async def try_request(node: Node) -> bool:
             timeout = aiohttp.ClientTimeout(REQUEST_TIMEOUT_S + EXTRA_TIMEOUT_S)
             target = f"{path}?timeout={REQUEST_TIMEOUT_S:g}s"
             try:
@@ -145,34 +156,38 @@ class Membership:
             self.responses["done" if reply.status == 200 else reply.body["outcome"]] += 1
             return reply.status == 200
 
-        await self._until_any(accepted, f"{method} {path} {body or ''}")
+        await self._until_any(try_request, f"{method} {path} {body or ''}")
 
     async def _wait_for_voters(self, cluster: Cluster, expected: set[str]) -> None:
-        async def confirms(node: Node) -> bool:
+        async def has_expected_voters(node: Node) -> bool:
             names = await voters(cluster, node)
             return names is not None and set(names) == expected
 
-        await self._until_any(confirms, f"the voters are {', '.join(sorted(expected))}")
+        await self._until_any(has_expected_voters, f"the voters are {', '.join(sorted(expected))}")
 
-    async def _until_any(self, condition: Callable[[Node], Awaitable[bool]], what: str) -> None:
-        """Poll the members in turn. Raises AssertionError after ``CHANGE_DEADLINE_S``."""
+    async def _until_any(self, condition: Callable[[Node], Awaitable[bool]], description: str) -> None:
+        """Poll the members round-robin until ``condition`` holds for one of them.
+
+        Raises AssertionError after ``CHANGE_DEADLINE_S``.
+        """
         deadline = time.monotonic() + CHANGE_DEADLINE_S
         for node in self._members_in_turn():
             if await condition(node):
                 return
-            assert time.monotonic() < deadline, f"Timed out after {CHANGE_DEADLINE_S:g} s: {what}"
+            assert time.monotonic() < deadline, f"Timed out after {CHANGE_DEADLINE_S:g} s: {description}"
             await pause(POLL_S)
 
     def _members_in_turn(self) -> Iterator[Node]:
-        turn = len(self.all_nodes)  # don't always begin with the same
+        index = len(self.all_nodes)  # don't always start with the same member
         while True:
-            yield self.members[turn % len(self.members)]
-            turn += 1
+            yield self.members[index % len(self.members)]
+            index += 1
 
 
 async def voters(cluster: Cluster, node: Node) -> list[str] | None:
-    """The members according to ``node``. None if it doesn't respond, if a change is in progress, or if not
-    all members are voters.
+    """Return the members' names according to ``node``.
+
+    Return None if the node doesn't respond, if a change is in progress, or if not all members are voters.
     """
     timeout = aiohttp.ClientTimeout(EXTRA_TIMEOUT_S)
     try:
@@ -180,5 +195,5 @@ async def voters(cluster: Cluster, node: Node) -> list[str] | None:
     except (aiohttp.ClientError, TimeoutError):
         return None
     is_final = reply.status == 200 and reply.body["committed"] and not reply.body["joint"]
-    roles = {each["id"]: each["role"] for each in reply.body.get("members", [])}
+    roles = {member["id"]: member["role"] for member in reply.body.get("members", [])}
     return sorted(roles) if is_final and set(roles.values()) <= {"voter", "leader"} else None

@@ -1,11 +1,11 @@
-"""The nemesis: injects planned faults into real nodes, and repairs them.
+"""The nemesis, which injects planned faults into real nodes and repairs them.
 
-- A node is *busy* while a fault affects its process or disk. No other such fault affects it then; network
-  faults and bad clients may.
-- A node may exit by itself only if its disk fails (with that exit code), if it was removed, or if it has lost
+- A node is *busy* while a fault affects its process or disk. A busy node gets no second fault of that type,
+  but network faults and bad clients may still affect it.
+- A node may exit on its own only if its disk fails (with ``EXIT_DISK``), if it was removed, or if it has lost
   data. Any other exit is a violation.
-- Synced data is never destroyed, except on a node that isn't a member any more, or is being replaced.
-- Only one fault at a time changes the members, and it keeps their number.
+- Synced data is never destroyed, except on a node that is no longer a member or is being replaced.
+- Only one fault at a time changes the membership, and it preserves the member count.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ from tools.nemesis.pause import pause
 from tools.nemesis.plan import CLIENT_FAULTS, MEMBERSHIP_FAULTS, NETWORK_FAULTS, Fault, Kind
 
 EXIT_DISK = 74
-EXIT_DATA = 65  # the data directory is not that of the member
+EXIT_DATA = 65  # the data directory doesn't match the member
 POLL_S = 0.05
 MAX_FSYNC_S = 0.4
 HUNG_FSYNC_S = 60.0  # unless the disk recovers earlier
 MIN_HANG_S = 1.5  # a shorter hang would only be a slow disk
 MAX_DELAY_S = 0.15
 SLOW_BYTES_PER_S = 1_250_000  # 10 Mbit/s
-# A removed node exits a second after it is notified. If it was unreachable, it isn't, and must be stopped.
+# A removed node exits a second after it is notified. An unreachable node isn't notified, and must be stopped.
 REMOVAL_DEADLINE_S = 3.0
 KILL_DURING_ADD = 0.5  # probability
 ALL_NODES = (Kind.KILL_ALL, Kind.ROLLING_RESTART)  # even if there are more nodes than planned
@@ -54,8 +54,9 @@ class Nemesis:
         small_disks: Sequence[Host],
         log: FaultLog,
     ) -> None:
-        """``cluster.nodes`` must be ``membership.members``. ``small_disks``: the hosts with a small
-        filesystem.
+        """Create a nemesis for ``cluster``, whose ``nodes`` must be ``membership.members``.
+
+        ``small_disks`` lists the hosts with a small filesystem.
         """
         self._cluster = cluster
         self.other_hosts: Callable[[], list[Host]] = list  # of other groups
@@ -85,8 +86,9 @@ class Nemesis:
         self.violations.append(f"{node.name} exited with {node.exit_status}: {output}")
 
     async def inject(self, fault: Fault) -> str | None:
-        """Inject a fault, wait for its duration, and repair it. Return the names of the affected nodes, or
-        None if all possible targets were busy.
+        """Inject a fault, wait for its duration, and repair it.
+
+        Return the names of the affected nodes, or None if all possible targets were busy.
         """
         async with self.membership.changing if fault.kind in MEMBERSHIP_FAULTS else nullcontext():
             ranked = await self._ranked_nodes()
@@ -101,13 +103,13 @@ class Nemesis:
         return affected
 
     async def _ranked_nodes(self) -> list[Node]:
-        """The leader first, if it is known, then the others by name."""
+        """Return the nodes in rank order: the leader, if known, and then the others by name."""
         responsive = [node for node in self._cluster.nodes if node.alive and node.name not in self._busy]
         statuses = await asyncio.gather(*(self._cluster.status(node) for node in responsive))
         terms = {
-            n.name: s["term"]
-            for n, s in zip(responsive, statuses, strict=True)
-            if s and s["role"] == "leader"
+            node.name: status["term"]
+            for node, status in zip(responsive, statuses, strict=True)
+            if status and status["role"] == "leader"
         }
         leader = max(terms, key=lambda name: terms[name], default="")
         return sorted(self._cluster.nodes, key=lambda node: (node.name != leader, node.name))
@@ -210,7 +212,7 @@ class Nemesis:
 
     @asynccontextmanager
     async def _reserve(self, fault: Fault, ranked: Sequence[Node]) -> AsyncIterator[list[Node]]:
-        """Mark the targets as busy. If some are busy already, take others. Yields [] if too few are free."""
+        """Mark the targets as busy, substituting free nodes for busy ones. Yield [] if too few are free."""
         candidates = select_nodes(ranked, fault.ranks, count=len(ranked))
         if fault.kind is Kind.FULL_DISK:
             candidates = [node for node in candidates if self.membership.host_of(node) in self._small_disks]
@@ -245,9 +247,9 @@ class Nemesis:
             await pause(duration_s / (2 * len(nodes)))
 
     async def _stop(self, node: Node) -> None:
-        """SIGTERM: the node transfers its leadership, finishes requests, and exits with 0."""
+        """Send SIGTERM. The node must transfer its leadership, finish its requests, and exit with 0."""
         codes: tuple[int, ...] = (0,)
-        if await self._cluster.status(node) is None:  # while it starts, it may not handle signals yet
+        if await self._cluster.status(node) is None:  # during startup, it may not handle signals yet
             codes = (0, -signal.SIGTERM)
         if node.alive:
             node.signal(signal.SIGTERM)
@@ -277,14 +279,14 @@ class Nemesis:
         await self._kill([node], 0.0)
 
     async def _bad_disk(self, node: Node, duration_s: float) -> None:
-        """Every fsync fails. If there is one, the node must exit."""
+        """Make every fsync fail. If the node attempts an fsync, it must exit."""
         async with fdatasync_fault(node, self._cluster.directory, "error=EIO") as trace:
             await self._until_exited(node, duration_s)
         if "INJECTED" in trace.read_text(errors="replace"):
             await self._expect_exit(node, EXIT_DISK)
 
     async def _full_disk(self, node: Node, duration_s: float) -> None:
-        """The node must keep running, and must be able to start."""
+        """Fill the node's disk. The node must keep running, and must be able to restart."""
         await until(lambda: has_reserve(node.data_dir) or not node.alive, f"{node.name} has started once")
         filler = node.data_dir.with_name("filler")
         fill_disk(filler)
@@ -312,14 +314,14 @@ class Nemesis:
         await self._remove(old)
 
     async def _reject_and_replace(self, node: Node) -> None:
-        """``node`` has lost data, so the others must reject it. Then replace it in one step."""
+        """Start a node that has lost data, wait until its peers reject it, and replace it in one step."""
         self.start(node)
 
-        async def rejected() -> bool:
+        async def is_rejected() -> bool:
             status = await self._cluster.status(node)
             return not node.alive or bool(status and status.get("rejected_by"))
 
-        await until(rejected, f"{node.name} is rejected because it has lost data", CHANGE_DEADLINE_S)
+        await until(is_rejected, f"{node.name} is rejected because it has lost data", CHANGE_DEADLINE_S)
         self.log.write(f"{node.name} is rejected")
         if node.alive:  # it exits only if a majority rejects it
             await self._kill([node], 0.0)
@@ -329,9 +331,10 @@ class Nemesis:
         self.membership.discard(node)
 
     async def _restore_old_copy(self, node: Node) -> None:
-        """Restore the node's disk from before its last start.
+        """Restore the node's disk to a copy from before its latest incarnation.
 
-        All others must have applied the entry that registers that start: they recognize the old copy by it.
+        All peers must first apply the entry that registers that incarnation: they need it to detect the stale
+        copy.
         """
         copy = node.data_dir.with_name(f"{node.name}.copy")
         await self._kill([node], 0.0)
@@ -353,7 +356,7 @@ class Nemesis:
         copy.rename(node.data_dir)
 
     async def _last_applied(self, node: Node) -> int:
-        """Index of its last applied entry; 0 if it doesn't respond."""
+        """Return the node's last applied index, or 0 if it doesn't respond."""
         status = await self._cluster.status(node)
         return status["last_applied"] if status else 0
 
@@ -363,7 +366,7 @@ class Nemesis:
         return node
 
     async def _remove(self, node: Node) -> None:
-        """The node exits when it is notified. If it isn't, because it was unreachable, stop it."""
+        """Remove the node and wait for it to exit. Stop it if it was unreachable and wasn't notified."""
         await self.membership.remove(self._cluster, node)
         self.log.write(f"{node.name} is removed")
         await self._until_exited(node, REMOVAL_DEADLINE_S)
@@ -378,18 +381,16 @@ class Nemesis:
             await pause(POLL_S)
 
     async def _expect_exit(self, node: Node, *codes: int) -> None:
-        """Wait until the node has exited, and check its exit code. Raises AssertionError if it doesn't
-        exit.
-        """
+        """Wait for the node to exit, and check its exit code. Raises AssertionError on timeout."""
         if await node.exit_code() not in codes:
             self._report_exit(node)
 
 
 def select_nodes(ranked: Sequence[Node], ranks: Sequence[int], count: int | None = None) -> list[Node]:
-    """The nodes with these ranks, then those that follow the first rank: ``count`` in total, by default as
-    many as ranks.
+    """Return ``count`` nodes: those with the given ranks, followed by those after the first rank.
 
-    During a membership change, there may be more or fewer nodes than planned.
+    ``count`` defaults to the number of ranks. During a membership change, there may be more or fewer nodes
+    than planned.
     """
     size = len(ranked)
     following = ((ranks[0] + step) % size for step in range(size))

@@ -1,5 +1,4 @@
-"""The network between hosts, with faults: TCP relays in this process, or network namespaces with iptables (as
-root).
+"""Networks with fault injection: in-process TCP relays, or network namespaces with iptables (needs root).
 
 Faults affect ordered pairs of hosts. Several faults may block the same pair; it works again when all are
 over. With relays, blocking (a, b) blocks the connections that a opens to b's peer port; with namespaces,
@@ -32,18 +31,18 @@ Pair = tuple[Host, Host]
 
 
 def both_ways(some: Iterable[Host], others: Iterable[Host]) -> list[Pair]:
-    """All pairs between two groups."""
-    pairs = [(one, other) for one in some for other in others if one is not other]
-    return [*pairs, *((other, one) for one, other in pairs)]
+    """Return all ordered pairs between two sets of hosts, in both directions."""
+    pairs = [(host, other) for host in some for other in others if host is not other]
+    return [*pairs, *((other, host) for host, other in pairs)]
 
 
 class Network(Protocol):
-    """``capabilities``: what it can do besides blocking."""
+    """The network between hosts. ``capabilities`` lists what it supports besides blocking."""
 
     capabilities: frozenset[Capability]
 
     def block(self, pairs: Sequence[Pair], *, reset: bool) -> None:
-        """``reset``: reset and refuse connections, instead of dropping data silently."""
+        """Block traffic. With ``reset``, reset and refuse connections instead of silently dropping data."""
         ...
 
     def unblock(self, pairs: Sequence[Pair]) -> None:
@@ -60,10 +59,10 @@ class Network(Protocol):
 
 
 class RelayNetwork:
-    """Every host has an entrance, which is its peer address, and every ordered pair has a relay.
+    """A network with a listener on each host's peer address, and a TCP relay for each ordered pair.
 
-    All nodes know the same address of a node. So that the entrance can tell who connects, nodes connect from
-    an IP address of their host (``source_address``).
+    All nodes use the same address for a given peer. Nodes therefore connect from a per-host IP address
+    (``source_address``), so that the listener can identify the source.
     """
 
     capabilities = frozenset({Capability.SLOW_LINKS})
@@ -76,7 +75,7 @@ class RelayNetwork:
         self._entrances: list[asyncio.Server] = []
 
     async def open(self) -> None:
-        """Also sets the hosts' peer addresses."""
+        """Start the listeners, and set the hosts' peer addresses and launchers."""
         ports = reserve_ports(len(self._hosts))
         for (source_ip, host), port in zip(self._sources.items(), ports, strict=True):
             self._entrances.append(await asyncio.start_server(partial(self._accept, host), host.ip, port))
@@ -84,8 +83,8 @@ class RelayNetwork:
             host.launcher = ("tools.nemesis.source_address", source_ip)
 
     async def close(self) -> None:
-        for entrance in self._entrances:
-            entrance.close()
+        for listener in self._entrances:
+            listener.close()
         for relay in self._relays.values():
             await relay.close()
 
@@ -116,7 +115,8 @@ class RelayNetwork:
     def slow(self, pairs: Sequence[Pair], delay_s: float, bytes_per_s: float) -> None:
         for source, target in pairs:
             relay = self._relays[source.name, target.name]
-            relay.delay_s, relay.bytes_per_s = delay_s, bytes_per_s
+            relay.delay_s = delay_s
+            relay.bytes_per_s = bytes_per_s
 
     def restore_speed(self, pairs: Sequence[Pair]) -> None:
         self.slow(pairs, 0.0, math.inf)
@@ -133,16 +133,16 @@ async def relay_network(hosts: Sequence[Host]) -> AsyncIterator[RelayNetwork]:
 
 
 class NamespaceNetwork:
-    """Every host is a network namespace with its own IP address. A bridge connects them.
+    """A network in which each host is a namespace with its own IP address, connected by a bridge.
 
-    The bridge is in a namespace, too. Otherwise its packets would pass the machine's own forwarding rules,
-    and those of a container engine drop them.
+    The bridge is in a namespace, too. Otherwise its packets would go through the machine's own forwarding
+    rules, where a container engine's rules drop them.
     """
 
     capabilities = frozenset({Capability.CLIENT_PORTS})
 
     def __init__(self, prefix: str, hosts: Sequence[Host]) -> None:
-        """``prefix``: a few characters with which the names of all namespaces begin."""
+        """Prepare the network. ``prefix`` is a short prefix for all namespace names."""
         self._prefix = prefix
         self._hosts = list(hosts)
         self._verdicts: defaultdict[Pair, list[str]] = defaultdict(list)  # one for each fault
@@ -157,7 +157,10 @@ class NamespaceNetwork:
         return f"{self._prefix}{host.name}"
 
     def create(self) -> None:
-        """Also sets the hosts' addresses. Raises CalledProcessError; call ``remove`` even then."""
+        """Create the namespaces, and set the hosts' addresses.
+
+        Raises CalledProcessError; call ``remove`` even then.
+        """
         bridge = self._bridge
         outside = f"{self._prefix}us"
         _run(f"ip netns add {bridge}")
@@ -189,7 +192,7 @@ class NamespaceNetwork:
         self._write_rules({target for _, target in pairs})
 
     def unblock(self, pairs: Sequence[Pair]) -> None:
-        """Removes a rule of either kind: it doesn't matter which one stays."""
+        """Remove one rule per pair. It doesn't matter whether a drop or a reset rule remains."""
         for pair in pairs:
             self._verdicts[pair].pop()
         self._write_rules({target for _, target in pairs})
@@ -242,8 +245,8 @@ def why_no_namespaces() -> str | None:
 
 
 def _run(command: str, *, check: bool = True, text: str = "") -> int:
-    """``text``: its standard input."""
-    done = subprocess.run(command.split(), input=text.encode(), capture_output=True, check=False)
-    if check and done.returncode:
-        raise subprocess.CalledProcessError(done.returncode, command, done.stdout, done.stderr)
-    return done.returncode
+    """Run a command with ``text`` as its standard input, and return its exit code."""
+    result = subprocess.run(command.split(), input=text.encode(), capture_output=True, check=False)
+    if check and result.returncode:
+        raise subprocess.CalledProcessError(result.returncode, command, result.stdout, result.stderr)
+    return result.returncode

@@ -1,4 +1,4 @@
-"""The partition workload: workers that divide partitions are killed and paused, as well as the nodes.
+"""The partition workload: workers share a set of partitions while they are killed and paused, like the nodes.
 
 Each worker is a process with the Python client, and repeatedly prints the partitions that it owns, with their
 fencing tokens. In the order of these observations, the tokens of a partition must never decrease. If it had
@@ -35,7 +35,7 @@ WORKERS = 3
 TTL_S = 1.5
 LOOK_S = 0.05
 FENCED_KEYS = f"{PREFIX}partition/{{{NAME}}}/"  # in the shard of the partitions
-LIFE_S = (3.0, 12.0)  # of a worker
+LIFE_S = (3.0, 12.0)  # range of a worker's lifetime
 
 
 async def run_workers(
@@ -44,45 +44,45 @@ async def run_workers(
     async with asyncio.TaskGroup() as group:
         for number in range(WORKERS):
             name = f"Worker.{number}"
-            own = random.Random(f"{rng.random()} {name}")
-            group.create_task(_run_worker(name, nodes, own, record, stopping))
+            worker_rng = random.Random(f"{rng.random()} {name}")
+            group.create_task(_run_worker(name, nodes, worker_rng, record, stopping))
 
 
 async def _run_worker(
     name: str, nodes: list[str], rng: random.Random, record: Recorder, stopping: asyncio.Event
 ) -> None:
-    """Start it again and again. Some are paused for a while, and some can end normally."""
+    """Start and kill a worker process in a loop. Sometimes pause it, or shut it down gracefully."""
 
-    def note(kind: str) -> None:
+    def record_event(kind: str) -> None:
         now = time.monotonic()
         record(Request(name, kind, now, now, RecordedOutcome.OK))
 
-    async def live() -> None:
+    async def wait_half_lifetime() -> None:
         with suppress(TimeoutError):
             await asyncio.wait_for(stopping.wait(), rng.uniform(*LIFE_S) / 2)
 
     while not stopping.is_set():
         command = (sys.executable, "-m", "tools.nemesis.partitions", name, *nodes)
         process = await asyncio.create_subprocess_exec(*command, stdout=PIPE)
-        reading = asyncio.create_task(_read(process, name, record))
+        reader_task = asyncio.create_task(_read(process, name, record))
         try:
-            await live()
+            await wait_half_lifetime()
             if rng.random() < 0.5 and not stopping.is_set():
                 process.send_signal(signal.SIGSTOP)
                 await pause(TTL_S * rng.uniform(0.5, 2.5))
                 process.send_signal(signal.SIGCONT)
-                note("pause worker")
-            await live()
+                record_event("pause worker")
+            await wait_half_lifetime()
             if rng.random() < 0.3:
                 process.terminate()
                 await process.wait()
-        except ProcessLookupError:  # it has failed
+        except ProcessLookupError:  # the worker has crashed
             pass
         finally:
             if process.returncode is None:
                 process.kill()
-                note("kill worker")
-        await reading
+                record_event("kill worker")
+        await reader_task
         if await process.wait() not in (0, -signal.SIGKILL, -signal.SIGTERM):
             raise UnexpectedResponse(f"{name} exited with {process.returncode}")
 
@@ -91,9 +91,9 @@ async def _read(process: asyncio.subprocess.Process, name: str, record: Recorder
     assert process.stdout is not None
     async for line in process.stdout:
         if line.endswith(b"\n"):
-            begun, ended, owned = json.loads(line)
+            started, ended, owned = json.loads(line)
             record(
-                Request(name, "own partitions", begun, ended, RecordedOutcome.OK, response={"owned": owned})
+                Request(name, "own partitions", started, ended, RecordedOutcome.OK, response={"owned": owned})
             )
 
 
@@ -101,7 +101,7 @@ async def _read(process: asyncio.subprocess.Process, name: str, record: Recorder
 
 
 async def work(name: str, nodes: Sequence[str]) -> None:
-    """Until SIGTERM."""
+    """Run a worker until SIGTERM."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
@@ -109,7 +109,7 @@ async def work(name: str, nodes: Sequence[str]) -> None:
     token = os.environ.get(TOKEN_VARIABLE)
     async with AsyncClient([*map(url_of, nodes)], timeout=1, ca=ca, token=token) as client:
         while True:
-            with suppress(RaftkvError):  # it couldn't join
+            with suppress(RaftkvError):  # joining failed
                 async with (
                     client.partitions(NAME, PARTITIONS, ttl=TTL_S, value=name) as partitions,
                     asyncio.TaskGroup() as group,
@@ -123,9 +123,9 @@ async def work(name: str, nodes: Sequence[str]) -> None:
 
 async def _observe(partitions: AsyncPartitions) -> None:
     while True:
-        begun = time.monotonic()
+        started = time.monotonic()
         owned = partitions.owned
-        print(json.dumps((begun, time.monotonic(), owned)), flush=True)
+        print(json.dumps((started, time.monotonic(), owned)), flush=True)
         await pause(LOOK_S)
 
 
@@ -143,9 +143,11 @@ async def _write(client: AsyncClient, partitions: AsyncPartitions) -> None:
 
 
 def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
-    """Return the violations that show without the change log."""
+    """Return the violations that are detectable without the change log."""
     spans = spans_by_partition(requests)
-    return [violation for partition, each in spans.items() for violation in _check(partition, each)]
+    return [
+        violation for partition, ownerships in spans.items() for violation in _check(partition, ownerships)
+    ]
 
 
 def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
@@ -163,7 +165,7 @@ Span = tuple[int, str, float, float]
 
 
 def spans_by_partition(requests: Sequence[Request]) -> dict[str, list[Span]]:
-    """Ordered by token."""
+    """Return each partition's ownership spans, ordered by token."""
     seen: defaultdict[str, dict[tuple[int, str], tuple[float, float]]] = defaultdict(dict)
     for request in select(requests, "own partitions"):
         for partition, token in request.response["owned"].items():

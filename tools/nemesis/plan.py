@@ -1,10 +1,10 @@
-"""A random schedule of faults, determined by a seed. Pure functions.
+"""Random fault schedules, determined by a seed. This module does no I/O.
 
-A round consists of windows. In a window, a fault starts every few seconds, and faults may overlap. At its
-end, all are repaired, the cluster must recover, and a calm time follows. Kinds of faults are drawn from a
-shuffled deck, so that even a short run has all of them.
+A round consists of windows. In a window, a fault starts every few seconds, and faults may overlap. At the end
+of the window, all faults are repaired, the cluster must recover, and a quiet period follows. Fault kinds are
+drawn from a shuffled deck, so that even a short run covers all of them.
 
-The targets of a fault are *ranks*: 0 is the leader at that time, the others follow in order of their names.
+The targets of a fault are *ranks*: 0 is the current leader, and the other nodes follow in name order.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ class Kind(StrEnum):
     OLD_COPY = "old-copy"  # a node gets an old copy of its disk, must be rejected, and is replaced
     LEAK = "leaked-connections"  # clients open too many connections, and don't read responses
     COSTLY = "costly-commands"  # clients send commands that exceed the work budget
-    MOVE_SHARD = "move-shard"  # move shards that are in use to other groups; perhaps abort that
+    # move shards that are in use to other groups; sometimes abort the move
+    MOVE_SHARD = "move-shard"
     ADD_GROUP = "add-group"  # add a group of nodes, and balance the shards; then remove another
     REMOVE_GROUP = "remove-group"  # remove a group of nodes, and later add another
     ISOLATE_GROUP = "isolate-group"  # partition a group of nodes from all others
@@ -50,12 +51,12 @@ class Kind(StrEnum):
 
 
 class Capability(StrEnum):
-    """What some kinds of faults need from the machine or the network."""
+    """A feature of the machine or the network that some fault kinds require."""
 
     STRACE = "strace"  # inject faults into system calls
     MOUNT = "mount"  # mount a small filesystem
     SLOW_LINKS = "slow links"
-    CLIENT_PORTS = "client ports"  # block them, too: groups reach each other there
+    CLIENT_PORTS = "client ports"  # block client ports too, which groups use to reach each other
 
 
 REQUIRED = {
@@ -86,7 +87,7 @@ GROUP_FAULTS = frozenset(
 )
 """Only in rounds with several groups."""
 ONE_GROUP = frozenset(Kind) - GROUP_FAULTS
-# How often a kind is in the deck; default: 1.
+# Number of copies of each kind in the deck. The default is 1.
 COPIES = {Kind.KILL: 2, Kind.PAUSE: 2, Kind.ISOLATE: 2, Kind.MOVE_SHARD: 3, Kind.ISOLATE_GROUP: 2}
 MIN_BRIDGE_NODES = 5  # with three nodes, it would be the same as CUT_PAIR
 # With three nodes, a window has at most one such fault. After two, no majority would have disk space, and the
@@ -121,23 +122,23 @@ class Window:
 
 
 class Planner:
-    """Draws one round after the other. The same seed and calls give the same windows."""
+    """Generates the fault schedule round by round. The same seed and calls give the same windows."""
 
     def __init__(self, seed: int, kinds: Collection[Kind] = ONE_GROUP) -> None:
-        """``kinds``: draw only these."""
+        """Create a planner that draws only from ``kinds``."""
         self._rng = random.Random(seed)
         self._kinds = frozenset(kinds)
         self._deck: list[Kind] = []
 
     def round(self, nodes: int, seconds: float, capabilities: Collection[Capability]) -> list[Window]:
-        """Windows for a cluster of ``nodes``, which take ``seconds`` in total."""
+        """Plan windows that last ``seconds`` in total, for a cluster of size ``nodes``."""
         windows = []
-        left_s = seconds
-        while left_s > 0:
-            duration_s = min(left_s, self._rng.uniform(*WINDOW_S))
+        remaining_s = seconds
+        while remaining_s > 0:
+            duration_s = min(remaining_s, self._rng.uniform(*WINDOW_S))
             faults = tuple(self._faults(nodes, duration_s, capabilities))
             windows.append(Window(faults, duration_s, self._rng.uniform(*CALM_S)))
-            left_s -= duration_s + windows[-1].calm_s
+            remaining_s -= duration_s + windows[-1].calm_s
         return windows
 
     def _faults(self, nodes: int, window_s: float, capabilities: Collection[Capability]) -> Iterator[Fault]:
@@ -163,7 +164,7 @@ class Planner:
             start_s += rng.uniform(*GAP_S)
 
     def _draw_kind(self, possible: Set[Kind]) -> Kind | None:
-        """The first possible kind in the deck; the others keep their places. None if no kind is possible."""
+        """Pop the deck's first possible kind, leaving the rest. Return None if no kind is possible."""
         if not possible:
             return None
         if possible.isdisjoint(self._deck):

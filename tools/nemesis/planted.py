@@ -1,7 +1,7 @@
 """Run a node with a planted bug: ``python -m tools.nemesis.planted NAME serve ...``.
 
-The nemesis must find every one of them. Functions are replaced before the node starts, as in
-``tools.mutants.table``, which has most of these bugs. Released code has no switch for them.
+The nemesis must detect every bug. Functions are patched before the node starts, as in
+``tools.mutants.table``, which defines most of these bugs. Released code has no switch to enable them.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tools.mutants.table import MUTANTS
 
 FLUSH_DELAY_S = 5.0
 
-# Mutants of the simulator that also affect real nodes: name -> name in the table.
+# Simulator mutants that also affect real nodes: bug name -> name in the mutant table.
 MUTANT_NAMES = {
     "readindex-without-round": "ReadIndex without the round",
     "reads-before-applied": "read answered before it is applied",
@@ -44,14 +44,14 @@ MUTANT_NAMES = {
 
 
 def _done() -> asyncio.Future[None]:
-    done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-    done.set_result(None)
-    return done
+    future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    future.set_result(None)
+    return future
 
 
 @contextmanager
 def reads_without_readindex() -> Iterator[None]:
-    """Every node answers linearizable reads from its own state."""
+    """Make every node serve linearizable reads from its local state."""
 
     def barrier(self: Driver, deadline: float, *, by_lease: bool = False) -> asyncio.Future[None]:
         return _done()
@@ -62,8 +62,9 @@ def reads_without_readindex() -> Iterator[None]:
 
 @contextmanager
 def acknowledge_before_fsync() -> Iterator[None]:
-    """Entries are written to the disk ``FLUSH_DELAY_S`` after they are acknowledged. kill -9 loses them, as a
-    power failure loses data that isn't synced. The first write to a file isn't delayed.
+    """Write entries to disk ``FLUSH_DELAY_S`` after they are acknowledged.
+
+    kill -9 loses them, just as a power failure loses unsynced data. The first write to a file isn't delayed.
     """
     append = OsAppendFile.append
     close = OsAppendFile.close
@@ -104,75 +105,73 @@ def acknowledge_before_fsync() -> Iterator[None]:
 
 @contextmanager
 def reads_without_vote() -> Iterator[None]:
-    """Nodes that aren't voters answer linearizable reads from their own state. Only membership changes make
-    such nodes.
-    """
+    """Make non-voters serve linearizable reads from local state. Only membership changes create them."""
     barrier = Driver.read_barrier
 
-    def confirmed(self: Driver, deadline: float, *, by_lease: bool = False) -> asyncio.Future[None]:
+    def patched_barrier(self: Driver, deadline: float, *, by_lease: bool = False) -> asyncio.Future[None]:
         node = self._replica.node
         if node.node_id in node.membership.all_voters:
             return barrier(self, deadline, by_lease=by_lease)
         return _done()
 
-    with mock.patch.object(Driver, "read_barrier", confirmed):
+    with mock.patch.object(Driver, "read_barrier", patched_barrier):
         yield
 
 
 @contextmanager
 def lease_reads_without_lease() -> Iterator[None]:
-    """Every node answers lease reads from its own state."""
+    """Make every node serve lease reads from its local state."""
     barrier = Driver.read_barrier
 
-    def confirmed(self: Driver, deadline: float, *, by_lease: bool = False) -> asyncio.Future[None]:
+    def patched_barrier(self: Driver, deadline: float, *, by_lease: bool = False) -> asyncio.Future[None]:
         if not by_lease:
             return barrier(self, deadline)
         return _done()
 
-    with mock.patch.object(Driver, "read_barrier", confirmed):
+    with mock.patch.object(Driver, "read_barrier", patched_barrier):
         yield
 
 
 def max_staleness_ignored() -> AbstractContextManager[object]:
-    """Nodes assume that their state is fresh."""
+    """Make nodes assume that their state is fresh."""
     return mock.patch.object(Driver, "staleness_upper_bound_ms", return_value=0.0)
 
 
 @contextmanager
 def min_revision_ignored() -> Iterator[None]:
-    """Nodes don't wait for a read's min_revision."""
+    """Make nodes skip waiting for a read's min_revision."""
 
-    async def reached(self: RevisionWaiters, revision: int, deadline: float) -> None:
+    async def skip_wait(self: RevisionWaiters, revision: int, deadline: float) -> None:
         pass
 
-    with mock.patch.object(RevisionWaiters, "wait_for_revision", reached):
+    with mock.patch.object(RevisionWaiters, "wait_for_revision", skip_wait):
         yield
 
 
 @contextmanager
 def locks_without_queue() -> Iterator[None]:
-    """Every client believes to be the first in the queue for a lock."""
-    look = locks._LockWaiter._get_entry_and_blockers
+    """Make every lock waiter believe that it is first in the queue."""
+    original = locks._LockWaiter._get_entry_and_blockers
 
-    def look_at_own(self: locks._LockWaiter) -> tuple[LockEntry, LockEntry | None]:
-        return look(self)[0], None
+    def ignore_blockers(self: locks._LockWaiter) -> tuple[LockEntry, LockEntry | None]:
+        return original(self)[0], None
 
-    with mock.patch.object(locks._LockWaiter, "_get_entry_and_blockers", look_at_own):
+    with mock.patch.object(locks._LockWaiter, "_get_entry_and_blockers", ignore_blockers):
         yield
 
 
 def leases_never_expire() -> AbstractContextManager[object]:
-    """Expired leases are kept."""
+    """Never remove expired leases."""
     return mock.patch.object(LeaseTable, "find_first_expired", return_value=None)
 
 
 def permissions_ignored() -> AbstractContextManager[object]:
-    """Every user may use every key."""
+    """Let every user access every key."""
     return mock.patch.multiple(Session, require_key=lambda *_: None, require_range=lambda *_: None)
 
 
 def moves_lose_keys() -> AbstractContextManager[object]:
-    """A move copies only the changes that are made meanwhile."""
+    """Make a shard move skip the existing rows, and copy only concurrent changes."""
     read_rows = copying.read_rows
 
     def read_none(state: MachineState, shards: Collection[int], after: bytes) -> copying.ShardRowChunk:
@@ -200,7 +199,7 @@ def planted(name: str) -> AbstractContextManager[object]:
     """Plant a bug while the context is active. Raises KeyError."""
     if name in BUGS:
         return BUGS[name]()
-    return next(each for each in MUTANTS if each.name == MUTANT_NAMES[name]).applied()
+    return next(mutant for mutant in MUTANTS if mutant.name == MUTANT_NAMES[name]).applied()
 
 
 if __name__ == "__main__":

@@ -1,12 +1,12 @@
-"""The workload for consistency levels. It reads and writes the keys of the single-key workload.
+"""The consistency level workload, which reads and writes the keys of the single-key workload.
 
-Its operations are in the history, too, where the linearizability checker finds out whether they returned a
-state that existed. This module checks how fresh that state must be. A read must return at least:
+Its operations are also in the history, where the linearizability checker verifies that they returned a state
+that existed. This module checks that the state was fresh enough. A read must return at least:
 
-- lease: the highest revision that any client had seen before it started;
-- bounded staleness: the highest that any client had seen ``max_staleness`` before that;
-- session: the revision in ``min_revision``, which is the highest that any client of this workload has seen;
-- stale: what the same connection, so the same process, has returned or written before.
+- lease: the highest revision that any client had seen before the read started;
+- bounded staleness: the highest revision that any client had seen ``max_staleness`` before that;
+- session: ``min_revision``, which is the highest revision that any client of this workload has seen;
+- stale: the highest revision read or written on the same connection, and therefore the same node process.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ PAUSE_S = 0.02
 MAX_STALENESS_MS = (50, 200, 1_000)
 WRITE_TIMEOUT_MS = 1_000
 READ_TIMEOUT_MS = 300
-# After a failure, the client usually stays: stale reads of a partitioned node are the most interesting ones.
+# After a failure, the client usually stays on its node: stale reads from a partitioned node are the most
+# interesting.
 STAY_PROBABILITY = 0.7
 
 
@@ -42,7 +43,7 @@ class Level:
     session: bool = False
 
     def query(self, min_revision: int) -> dict[str, str]:
-        """Query parameters."""
+        """Return the query parameters for a read at this level."""
         return {
             **({"consistency": "lease"} if self.by_lease else {}),
             **({} if self.max_staleness_ms is None else {"max_staleness": f"{self.max_staleness_ms}ms"}),
@@ -66,7 +67,7 @@ def draw_level(rng: random.Random) -> Level:
 
 @dataclass(slots=True)
 class Session:
-    """Shared by all clients of this workload."""
+    """Session state shared by all clients of this workload."""
 
     highest_revision: int = 0
 
@@ -120,7 +121,7 @@ class LevelClient(Client):
 
     def _recorded(self, kind: str, operation: Operation, params: dict[str, object]) -> Operation:
         self._record_operation(operation)
-        # A restarted node has another connection, so its number identifies the process.
+        # A node restart forces a new connection, so the connection number identifies the process.
         params["connection"] = f"connection {self.connection().opened} of {self.name} to {self.node}"
         call = operation.call
         end = operation.end
@@ -134,7 +135,7 @@ class LevelClient(Client):
 
 
 def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
-    """Return violations."""
+    """Return a violation for each request whose revision is older than its level allows."""
     violations = []
     last: dict[str, int] = {}  # highest revision by connection
     operations = select(requests, "write", "lease", "bounded", "stale", "session")
@@ -144,23 +145,23 @@ def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> 
             continue
         params = request.params
         required = params.get("min_revision", 0)
-        why = "is its min_revision"
+        reason = "is its min_revision"
         if params.get("linearizable"):
             seen = times.highest_before(request.call)
-            required, why = (seen, "was seen before") if seen > required else (required, why)
+            required, reason = (seen, "was seen before") if seen > required else (required, reason)
         if "max_staleness_ms" in params:
             staleness_s = params["max_staleness_ms"] / 1000
             required = times.highest_before(request.call - staleness_s)
-            why = f"was seen {staleness_s:g} s before"
+            reason = f"was seen {staleness_s:g} s before"
         connection = params["connection"]
         previous = last.get(connection, 0)
         if previous > required:
             required = previous
-            why = f"was seen before on the same connection ({connection})"
+            reason = f"was seen before on the same connection ({connection})"
         if revision < required:
             violations.append(
                 f"{request.kind} request at {request.call:.3f} returned revision {revision},"
-                f" but {required} {why}"
+                f" but {required} {reason}"
             )
         last[connection] = max(previous, revision)
     return violations

@@ -1,9 +1,8 @@
-"""Measure how fast the cluster recovers after all faults are repaired: a write, then a linearizable read per
-node.
+"""Recovery time measurement: after all faults are repaired, each node gets a write and a linearizable read.
 
-Two limits of ``MAX_RECOVERY_S`` apply. The first node must respond within it after the repair. Every node
-must respond within it once its process and those of a majority of each group serve. The time to start
-processes is measured separately, since it depends on the machine.
+``MAX_RECOVERY_S`` limits two durations: from the repair until the first node responds, and for each node,
+from when both it and a majority of each group are serving until it responds. Process startup time is measured
+separately, since it depends on the machine.
 """
 
 from __future__ import annotations
@@ -20,18 +19,18 @@ from tools.nemesis.http_client import perform
 from tools.nemesis.pause import pause
 
 MAX_RECOVERY_S = 5.0
-TIMEOUT_S = 30.0  # for the process, and then for the requests
+TIMEOUT_S = 30.0  # for process startup, and again for the requests
 REQUEST_TIMEOUT_MS = 1_000
 POLL_S = 0.02
 
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """In seconds. ``cluster_s``: from the repair to the first node's responses. The tuples have a value for
-    each node; ``starts_s``: from the repair until its process served.
-    """
+    """Recovery times in seconds. The tuples have one value per node."""
 
+    # from the repair until the first node responded
     cluster_s: float
+    # from the repair until the node's process was serving
     starts_s: tuple[float, ...]
     responses_s: tuple[float, ...]
     names: tuple[str, ...]
@@ -41,13 +40,13 @@ class Recovery:
         return max(self.cluster_s, *self.responses_s) <= MAX_RECOVERY_S and max(self.starts_s) < TIMEOUT_S
 
     def __str__(self) -> str:
-        each = zip(self.names, self.starts_s, self.responses_s, strict=True)
-        nodes = ", ".join(f"{name} {response:.2f} s (start {start:.2f} s)" for name, start, response in each)
+        rows = zip(self.names, self.starts_s, self.responses_s, strict=True)
+        nodes = ", ".join(f"{name} {response:.2f} s (start {start:.2f} s)" for name, start, response in rows)
         return f"first {self.cluster_s:.2f} s; {nodes}"
 
 
 def recovery_of(groups: Sequence[Mapping[str, tuple[float, float]]]) -> Recovery:
-    """From the times when each node of each group served and responded, in seconds since the repair."""
+    """Compute recovery times from each node's (serving, responded) times, in seconds since the repair."""
     majority_s = max(sorted(group.values())[len(group) // 2][0] for group in groups)
     names = [name for group in groups for name in group]
     served_s, responded_s = zip(*(times for group in groups for times in group.values()), strict=True)
@@ -59,14 +58,14 @@ def recovery_of(groups: Sequence[Mapping[str, tuple[float, float]]]) -> Recovery
 
 
 async def measure_recovery(groups: Sequence[Sequence[Node]], history: History) -> Recovery:
-    """Call it when all faults are repaired. Adds its operations to ``history``."""
+    """Probe all nodes, adding the operations to ``history``. Call this once all faults are repaired."""
     nodes = [node for group in groups for node in group]
     times = dict(zip(nodes, await asyncio.gather(*(_probe(node, history) for node in nodes)), strict=True))
     return recovery_of([{node.name: times[node] for node in group} for group in groups])
 
 
 async def _probe(node: Node, history: History) -> tuple[float, float]:
-    """Seconds until the node served and until it responded, or until the timeouts."""
+    """Return the seconds until the node was serving and until it responded, capped by the timeouts."""
     started = time.monotonic()
     connection = Connection(node.host, node.port)
     while time.monotonic() < started + TIMEOUT_S:
@@ -77,9 +76,9 @@ async def _probe(node: Node, history: History) -> tuple[float, float]:
             await pause(POLL_S)
     served = time.monotonic()
     key = b"node/" + node.name.encode()
-    for kind in (Put, Get):
+    for action_type in (Put, Get):
         while time.monotonic() < served + TIMEOUT_S:
-            action = Get(key) if kind is Get else Put(key, b"%d" % time.monotonic_ns())
+            action = Get(key) if action_type is Get else Put(key, b"%d" % time.monotonic_ns())
             operation = await perform(connection, f"probe-{node.name}", action, REQUEST_TIMEOUT_MS)
             history.append(operation)
             if operation.outcome is RecordedOutcome.OK:

@@ -31,8 +31,10 @@ class Report:
     violations: list[str] = field(default_factory=list)
 
     def add(self, other: Report) -> None:
-        for each in fields(self):
-            setattr(self, each.name, getattr(self, each.name) + getattr(other, each.name))
+        for report_field in fields(self):
+            setattr(
+                self, report_field.name, getattr(self, report_field.name) + getattr(other, report_field.name)
+            )
 
     @property
     def rate(self) -> float:
@@ -66,12 +68,12 @@ class Report:
         return "\n".join(lines)
 
     def _slowest(self) -> tuple[float, ...]:
-        """Until the cluster responded, until every node did, and until its process served, in seconds."""
-        each = [(r.cluster_s, max(r.responses_s), max(r.starts_s)) for r in self.recoveries]
-        return tuple(max(times) for times in zip(*each, strict=True)) or (0.0, 0.0, 0.0)
+        """Return the maximum cluster recovery, node recovery and process startup times, in seconds."""
+        rows = [(r.cluster_s, max(r.responses_s), max(r.starts_s)) for r in self.recoveries]
+        return tuple(max(times) for times in zip(*rows, strict=True)) or (0.0, 0.0, 0.0)
 
     def to_json(self) -> dict[str, Any]:
-        """Times are in seconds."""
+        """Return the report as a JSON document, with times in seconds."""
         cluster_s, node_s, start_s = self._slowest()
         operations: dict[str, dict[str, int]] = {}
         for (kind, outcome), count in sorted(self.operations.items()):
@@ -102,7 +104,7 @@ def _section(title: str, counts: Mapping[str, int]) -> list[str]:
 
 
 def kind_of(action: Action) -> str:
-    """An operation's kind, for the table."""
+    """Return the action's row label in the operations table."""
     name = type(action).__name__.lower()
     match action:
         case Get(stale=True) | List(stale=True):

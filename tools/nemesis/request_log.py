@@ -1,7 +1,7 @@
-"""The requests of workloads that go beyond single keys, and their results.
+"""The log of requests and responses for workloads that go beyond single keys.
 
-They have their own format, because the operations of a linearizability history (``raftkv.verify.history``)
-are only those on single keys. Times are from ``time.monotonic``, as there.
+It has its own format, because a linearizability history (``raftkv.verify.history``) holds only single-key
+operations. Both use times from ``time.monotonic``.
 """
 
 from __future__ import annotations
@@ -16,26 +16,26 @@ from typing import Any
 
 from raftkv.verify.history import Operation, RecordedOutcome
 
-PREFIX = "w/"  # of the keys of these workloads, except those that the Python client writes for partitions
+PREFIX = "w/"  # prefix of these workloads' keys, except the Python client's keys for partitions
 FIRST_KEY = "partitions/"  # keys of single-key operations sort before it, and all others after it
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """``params``: what the checker must know of the request. ``response``: its JSON document."""
+    """A logged request. ``params`` holds details for the checker, and ``response`` is the JSON body."""
 
     client: str
     kind: str
     call: float
     end: float  # infinity if the outcome is unknown
     outcome: RecordedOutcome
-    status: int = 0  # of HTTP; 0: no response
+    status: int = 0  # HTTP status; 0 if there was no response
     params: dict[str, Any] = field(default_factory=dict)
     response: dict[str, Any] = field(default_factory=dict)
 
     @property
     def ok(self) -> bool:
-        """It has a response other than an error."""
+        """Whether the request got a successful response."""
         return self.outcome is RecordedOutcome.OK and self.status < 300
 
     @property
@@ -52,14 +52,14 @@ Recorder = Callable[[Request], None]
 
 
 def to_json(request: Request) -> str:
-    """A line, with newline."""
+    """Serialize the request as a JSON line, including the newline."""
     return json.dumps(asdict(request)) + "\n"
 
 
 def read_requests(path: Path) -> list[Request]:
     with path.open(encoding="utf-8") as lines:
         documents = (json.loads(line) for line in lines)
-        return [Request(**{**each, "outcome": RecordedOutcome(each["outcome"])}) for each in documents]
+        return [Request(**{**fields, "outcome": RecordedOutcome(fields["outcome"])}) for fields in documents]
 
 
 def select(requests: Sequence[Request], *kinds: str) -> list[Request]:
@@ -67,10 +67,10 @@ def select(requests: Sequence[Request], *kinds: str) -> list[Request]:
 
 
 class RevisionTimes:
-    """When clients first saw each revision."""
+    """An index of when clients first saw each revision."""
 
     def __init__(self, seen: Iterable[tuple[float, int]]) -> None:
-        """``seen``: (time of a response, revision in it)."""
+        """Build the index from (response time, revision) pairs."""
         self._times: list[float] = [-math.inf]
         self._highest: list[int] = [0]
         for time, revision in sorted(seen):
@@ -79,11 +79,11 @@ class RevisionTimes:
                 self._highest.append(revision)
 
     def highest_before(self, time: float) -> int:
-        """The highest revision that any client had seen before ``time``."""
+        """Return the highest revision that any client had seen before ``time``."""
         return self._highest[max(0, bisect_left(self._times, time) - 1)]
 
     def first_seen(self, revision: int) -> float:
-        """When a client first saw ``revision`` or a later one. Infinity: never."""
+        """Return when a client first saw ``revision`` or a later one, or infinity if none did."""
         index = bisect_left(self._highest, revision)
         return self._times[index] if index < len(self._times) else math.inf
 
@@ -91,7 +91,7 @@ class RevisionTimes:
 def seen_revisions(
     operations: Iterable[Operation], requests: Iterable[Request]
 ) -> Iterator[tuple[float, int]]:
-    """For ``RevisionTimes``."""
+    """Yield (response time, revision) pairs for ``RevisionTimes``."""
     for operation in operations:
         if operation.outcome is RecordedOutcome.OK and operation.revision is not None:
             yield operation.end, operation.revision

@@ -1,7 +1,7 @@
 """One round: start a store and its clients, inject the planned faults, and check the results.
 
-Everything that is wrong becomes a line in ``Report.violations``, and the round continues, so that its history
-is complete. All processes, mounts and network namespaces are removed at the end.
+Each problem is added to ``Report.violations``, and the round continues, so that its history is complete. All
+processes, mounts and network namespaces are removed at the end.
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ from tools.nemesis.report import Report, kind_of, outcome_of
 from tools.nemesis.request_log import PREFIX, RevisionTimes, read_requests, seen_revisions
 
 SINGLE_KEY_PROCESSES = 2
-STOP_DEADLINE_S = 60.0  # against a hang. Clients have a low priority, so a busy machine delays them
+# guards against hangs. Clients have a low priority, so a busy machine delays them
+STOP_DEADLINE_S = 60.0
 SMALL_DISK = "96m"
 REQUESTS = "requests.jsonl"
 FINAL_KEY = f"{PREFIX}the-end"
@@ -53,8 +54,8 @@ FINAL_KEY = f"{PREFIX}the-end"
 OPTIONS = (
     *("--segment-bytes", str(256 << 10)),
     *("--snapshot-bytes", str(256 << 10), "--snapshot-margin-bytes", str(16 << 10)),
-    *("--history-changes", "100000"),  # the whole round: it is read at the end
-    *("--work-budget", "40000"),  # costly commands take ten slices, and then exceed it
+    *("--history-changes", "100000"),  # retains the whole round, which is read at the end
+    *("--work-budget", "40000"),  # expensive commands run for ten slices, and then exceed the budget
     *("--max-connections", str(MAX_CONNECTIONS)),
 )
 VERIFY_TIMEOUT_S = 300.0
@@ -67,13 +68,13 @@ CLIENT_VIOLATIONS = (HISTORY, DATA, UNAVAILABLE, *(f"{name}: " for name in workl
 
 Print = Callable[[str], None]
 
-# Values of the nodes' option --consensus, in turn.
+# Values for the nodes' --consensus option, assigned round-robin.
 CONSENSUS = {"raft": ("raft",), "paxos": ("paxos",), "mixed": ("paxos", "raft")}
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """``directory`` must exist and be on a real disk. ``bug``: one of ``planted.NAMES``."""
+    """A round's settings. ``directory`` must exist on a real disk. ``bug`` is one of ``planted.NAMES``."""
 
     directory: Path
     seed: int
@@ -83,13 +84,13 @@ class Settings:
     clients: int = 24
     pause_ms: float = 15.0
     bug: str | None = None
-    lease_ms: int = 0  # option of the nodes
+    lease_ms: int = 0  # the nodes' --leader-lease option
     consensus: str = "raft"  # a key of CONSENSUS
-    groups: int = 1  # of ``nodes`` each
+    groups: int = 1  # each has ``nodes`` nodes
     secure: bool = False  # with users, TLS, and certificates that are replaced after each window
 
 
-async def run_round(settings: Settings, windows: Sequence[Window], say: Print) -> Report:
+async def run_round(settings: Settings, windows: Sequence[Window], print_line: Print) -> Report:
     report = Report()
     probes: History = []
     directory = settings.directory
@@ -104,7 +105,7 @@ async def run_round(settings: Settings, windows: Sequence[Window], say: Print) -
         started = time.monotonic()
         async with running_clients(processes, store, report):
             for window in windows:
-                say(await run_window(window, store, report, probes))
+                print_line(await run_window(window, store, report, probes))
                 if certificates is not None:
                     certificates.renew()
         report.seconds = time.monotonic() - started
@@ -112,11 +113,12 @@ async def run_round(settings: Settings, windows: Sequence[Window], say: Print) -
         store.check_processes()
     report.violations += [*store.violations, *violations]
     report.violations += [f"log of {line}" for node in store.all_nodes for line in node.unexpected_output()]
-    report.faults, report.skipped = store.injected, store.skipped
+    report.faults = store.injected
+    report.skipped = store.skipped
     report.membership = store.membership_responses
     history = [*read_histories(process.history for process in processes), *probes, *listings]
     requests += read_requests(directory / REQUESTS)
-    report.operations.update((kind_of(o.action), outcome_of(o)) for o in history)
+    report.operations.update((kind_of(operation.action), outcome_of(operation)) for operation in history)
     report.workloads = workloads.count(requests)
     with (directory / "history.jsonl").open("w", encoding="utf-8") as file:
         file.writelines(write_history(history))
@@ -124,7 +126,7 @@ async def run_round(settings: Settings, windows: Sequence[Window], say: Print) -
     if data:
         report.violations += [f"{DATA}{line}" for line in find_lost_writes(history, data)]
         report.violations += workloads.check_responses(requests, data)
-    if log is None:  # each key by itself
+    if log is None:  # check each key independently
         history = [_without_revision(operation) for operation in history]
         verdict = verify.check(history, verify.KeyValue(), timeout_s=VERIFY_TIMEOUT_S)
     else:
@@ -141,7 +143,7 @@ async def run_round(settings: Settings, windows: Sequence[Window], say: Print) -
 
 
 def _without_revision(operation: Operation) -> Operation:
-    """A page's revision is that of one of the groups. Without it, the page is a read of each of its keys."""
+    """Drop a list page's revision, which applies to only one group. The page becomes per-key reads."""
     result = operation.result
     return (
         replace(operation, result=replace(result, revision=None))
@@ -151,22 +153,23 @@ def _without_revision(operation: Operation) -> Operation:
 
 
 async def _read_results(groups: Sequence[Cluster]) -> tuple[Data, History, ChangeLog | None, list[str]]:
-    """When all leases have expired, read the nodes' data and the change log. Return them, the operations that
-    this took, and violations. Data is empty, or the change log None, if the nodes don't provide it. Several
-    groups have no change log.
+    """Wait for all leases to expire, then read the nodes' data and the change log.
+
+    Return the data, the operations that read it, the change log, and any violations. The data is empty, or
+    the change log is None, if the nodes don't provide it. A store with several groups has no change log.
     """
     home = groups[0]
     try:
         await leases.all_expired(home)
         path = f"{kv_path(FINAL_KEY)}?timeout=10s"
-        last = (await home.request("PUT", home.nodes[0], path)).body["revision"]
+        last_revision = (await home.request("PUT", home.nodes[0], path)).body["revision"]
     except (AssertionError, aiohttp.ClientError, TimeoutError, KeyError) as error:
         return {}, [], None, [f"{UNAVAILABLE}{error!r}"]
     data, operations, violations = await read_final_state(groups)
     if not data or len(groups) > 1:
         return data, operations, None, violations
     try:
-        log, differences = await read_change_logs(home.nodes, last)
+        log, differences = await read_change_logs(home.nodes, last_revision)
     except AssertionError as error:
         return data, operations, None, [*violations, str(error)]
     return data, operations, log, [*violations, *(f"{DATA}{line}" for line in differences)]
@@ -210,7 +213,7 @@ async def run_window(window: Window, store: Groups, report: Report, probes: Hist
 
 @asynccontextmanager
 async def _store(settings: Settings) -> AsyncIterator[tuple[Groups, Certificates | None]]:
-    """Create hosts and network. No node is started."""
+    """Create the hosts and the network, and yield an empty store with its certificates. Start no nodes."""
     directory = settings.directory
     # A group has a spare host, and a sharded store has spare hosts for another group.
     size = settings.nodes + 1
@@ -219,7 +222,7 @@ async def _store(settings: Settings) -> AsyncIterator[tuple[Groups, Certificates
     module = ("raftkv",) if settings.bug is None else ("tools.nemesis.planted", settings.bug)
     options = (*OPTIONS, "--leader-lease", f"{settings.lease_ms}ms")
     async with AsyncExitStack() as stack:
-        # Two, because one host is usually unused, and members move from host to host.
+        # Two small disks per group, because one host is usually unused, and members move between hosts.
         can_mount = Capability.MOUNT in settings.capabilities
         small_disks = [host for slot in slots for host in slot[-2:] if can_mount]
         for host in small_disks:
@@ -260,7 +263,7 @@ class ClientProcess:
     module: str
     options: Mapping[str, str]
     history: Path
-    token: str  # "": the store isn't secured
+    token: str  # empty if the store isn't secured
 
     @property
     def log(self) -> Path:
@@ -268,7 +271,7 @@ class ClientProcess:
 
 
 def client_processes(settings: Settings, tokens: Mapping[str, str]) -> list[ClientProcess]:
-    """``tokens``: by user, if the store is secured."""
+    """Describe the client processes to start. In a secured store, ``tokens`` maps users to tokens."""
     directory = settings.directory
     seed = str(settings.seed)
     token = tokens.get(access.WORKER, "")
@@ -310,7 +313,12 @@ async def running_clients(
 
         for client in clients:
             options = {"--nodes": addresses(), "--history": str(client.history), **client.options}
-            command = [sys.executable, "-m", client.module, *(p for o in options.items() for p in o)]
+            command = [
+                sys.executable,
+                "-m",
+                client.module,
+                *(arg for option in options.items() for arg in option),
+            ]
             log = stack.enter_context(client.log.open("wb"))
             # NB: not a new session. Linux may share the cores equally among sessions, whatever the niceness
             # of their processes ("autogroup" in sched(7)).
@@ -337,7 +345,7 @@ async def running_clients(
 
 
 def _kill(process: asyncio.subprocess.Process) -> None:
-    """With the processes that it has started."""
+    """Kill the process and its children."""
     if process.returncode is None:
         os.killpg(process.pid, signal.SIGKILL)
 

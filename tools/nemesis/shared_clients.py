@@ -1,7 +1,7 @@
-"""The workload of shared clients: tasks share an ``AsyncClient``, and threads a ``Client``.
+"""The shared client workload: tasks share an ``AsyncClient``, and threads share a ``Client``.
 
 Their calls use WebSockets and the keys of the single-key clients, and are part of the same history.
-``SharedClient`` checks everything else at once: if it raises, the process exits with an error.
+``SharedClient`` checks everything else immediately: if it raises, the process exits with an error.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from tools.nemesis.single_key import draw_key
 from tools.shared_client.workload import UNAVAILABLE, SharedClient
 
 PREFIXES = {kind: f"{PREFIX}shared/{{{kind}}}/" for kind in ("tasks", "threads")}
-# So many share each client. With fewer, a store of three groups has too few calls at a time for each group.
+# Callers per client. With fewer, a store with three groups gets too few concurrent calls per group.
 CALLERS = 24
-# All callers begin a few calls at the same moment, so that calls overlap without a high load.
+# All callers start a short burst of calls together, so that calls overlap without a high load.
 CALLS = 2
 PAUSE_S = 0.8
 
 
 class _InThreads:
-    """Each call of a ``Client`` runs in a thread, and can be awaited. A cancelled call continues."""
+    """Makes a ``Client``'s calls awaitable by running them in threads. A cancelled call keeps running."""
 
     def __init__(self, client: Client, threads: ThreadPoolExecutor) -> None:
         self._client = client
@@ -56,7 +56,7 @@ async def run(
     urls = [*map(url_of, nodes)]
     options: dict[str, Any] = {"ca": os.environ.get(CA_VARIABLE), "token": os.environ.get(TOKEN_VARIABLE)}
 
-    async def work(kind: str, client: Any, carried: CarriedCalls) -> None:
+    async def run_workload(kind: str, client: Any, socket_calls: CarriedCalls) -> None:
         shared = SharedClient(kind, client, rng, record_operation, prefix=PREFIXES[kind], now=time.monotonic)
         await _until_served(shared.prepare)
         async with asyncio.TaskGroup() as group:
@@ -67,13 +67,13 @@ async def run(
         await _until_served(shared.check_counter)
         now = time.monotonic()
         counts = {f"calls of {kind} {outcome}": number for outcome, number in shared.outcomes.items()}
-        counts[f"calls of {kind} over a socket"] = carried.count
+        counts[f"calls of {kind} over a socket"] = socket_calls.count
         record(Request(kind, "share a client", now, now, RecordedOutcome.OK, response={"counts": counts}))
 
     with Client(urls, **options) as blocking, ThreadPoolExecutor(2 * CALLERS) as threads:
         async with AsyncClient(urls, **options) as client, asyncio.TaskGroup() as group:
-            group.create_task(work("tasks", client, CarriedCalls(client)))
-            group.create_task(work("threads", _InThreads(blocking, threads), CarriedCalls(blocking)))
+            group.create_task(run_workload("tasks", client, CarriedCalls(client)))
+            group.create_task(run_workload("threads", _InThreads(blocking, threads), CarriedCalls(blocking)))
 
 
 async def _call(shared: SharedClient, rng: random.Random) -> None:

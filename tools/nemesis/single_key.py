@@ -1,4 +1,4 @@
-"""A process of clients that read and write single keys, and record a history for the linearizability checker.
+"""A process whose clients read and write single keys, and record a history for the linearizability checker.
 
 ``python -m tools.nemesis.single_key --nodes HOST:PORT,... --history FILE ...``. Each line of standard input
 is a new list of nodes. When the input ends, the clients finish their requests. The exit code is 1 if there
@@ -48,7 +48,8 @@ class SingleKeyClient(Client):
     def __init__(self, name: str, nodes: list[str], rng: random.Random, pause_s: float) -> None:
         super().__init__(name, nodes, rng)
         self._pause_s = pause_s
-        self._mod_revisions: dict[bytes, int] = {}  # the last that this client has seen; 0: no such key
+        # the latest seen by this client; 0 for a missing key
+        self._mod_revisions: dict[bytes, int] = {}
         self._writes = 0
 
     async def run(self, stopping: asyncio.Event, history: TextIO) -> None:
@@ -84,7 +85,7 @@ class SingleKeyClient(Client):
         return List(key, FIRST_KEY.encode(), rng.randint(1, 6), reverse=reverse, stale=stale)
 
     def _new_value(self) -> bytes:
-        """Unique among all writes."""
+        """Return a value that is unique among all writes."""
         self._writes += 1
         return f"{self.name}-{self._writes}".encode()
 
@@ -131,7 +132,7 @@ async def run(options: argparse.Namespace) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="Read and write single keys, and record a history.")
-    parser.add_argument("--nodes", required=True, help="HOST:PORT,... of all nodes at the start")
+    parser.add_argument("--nodes", required=True, help="HOST:PORT,... of the initial nodes")
     parser.add_argument(
         "--history", required=True, type=Path, help="output file, with a JSON object per line"
     )

@@ -1,10 +1,9 @@
-"""The watch workload: each watcher watches a range from its first to its last revision, through different
-nodes.
+"""The watch workload: each watcher follows a key range from the first revision to the last, across nodes.
 
-Watchers reconnect to another node when theirs stops, when they receive nothing for a while, and now and then
-without a reason. They resume after the last event that they have received completely. Together, the events
-that a watcher receives must be exactly the changes of its range in the change log, with the right ids. A
-progress event must not claim more than was sent.
+A watcher reconnects to another node when its node stops, when it receives nothing for a while, and at random
+intervals. It resumes after the last complete event. Across all its streams, it must receive exactly the
+change log's changes in its range, with the correct ids. A progress event must not run ahead of the changes
+sent.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from tools.nemesis.pause import pause
 from tools.nemesis.request_log import PREFIX, Recorder, Request, RevisionTimes, select
 
 READ_TIMEOUT_S = 2.5
-WATCH_S = (0.5, 12.0)  # until it reconnects
+WATCH_S = (0.5, 12.0)  # range of a stream's duration before the watcher reconnects
 CONNECT_TIMEOUT_S = 1.0
 
 Event = tuple[str, str, dict[str, Any]]
@@ -38,7 +37,7 @@ Event = tuple[str, str, dict[str, Any]]
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """``start`` <= key < ``end``; None: no end. Every range must contain ``LAST``."""
+    """Keys with ``start`` <= key < ``end`` (None for no limit). Every range must contain ``LAST``."""
 
     query: Mapping[str, str]
     start: str
@@ -61,7 +60,7 @@ RANGES = {
 
 class Watcher(Client):
     def __init__(self, name: str, nodes: list[str], rng: random.Random, record: Recorder) -> None:
-        """``name`` must end with a dot and the name of a range."""
+        """Create a watcher. ``name`` must end with a dot and a key of ``RANGES``."""
         super().__init__(name, nodes, rng)
         self._range = RANGES[name.rpartition(".")[2]]
         self._record_request = record
@@ -131,7 +130,7 @@ async def read_ndjson(content: aiohttp.StreamReader) -> AsyncIterator[Event]:
 
 
 async def read_sse(content: aiohttp.StreamReader) -> AsyncIterator[Event]:
-    """Server-sent events. An event is complete with the empty line after it."""
+    """Parse server-sent events. An event is complete only once an empty line follows it."""
     fields: dict[str, str] = {}
     async for line in content:
         text = line.decode()
@@ -148,7 +147,7 @@ async def read_sse(content: aiohttp.StreamReader) -> AsyncIterator[Event]:
 
 
 def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
-    """Return violations: the first one of each watcher."""
+    """Return the first violation of each watcher."""
     events: defaultdict[str, list[Request]] = defaultdict(list)
     for request in select(requests, "event"):
         events[request.client].append(request)
@@ -163,7 +162,7 @@ def _check_events(events: Sequence[Request], watched: Range, log: ChangeLog) -> 
     """Compare a watcher's events, in order, with the changes of its range."""
     changes = [change for change in log.changes if change.key in watched]
     ids = _event_ids(changes)
-    received = 0  # changes
+    received = 0  # number of changes received
     stream = 0
     last_id = "0"
     for event in events:
@@ -194,7 +193,7 @@ def _check_events(events: Sequence[Request], watched: Range, log: ChangeLog) -> 
                 return f"{change} has the previous value {data['prev']}, expected {previous}"
             received += 1
         last_id = event_id
-    # LAST may be written several times, if there was no response. A watcher stops at the first one.
+    # ``LAST`` is written again if there was no response. A watcher stops at the first write.
     last = min((change.revision for change in log.of_key.get(LAST, [])), default=log.last_revision)
     if received < len(changes) and changes[received].revision <= last:
         return f"the last event was {last_id}, but {changes[received]} follows"
@@ -202,7 +201,7 @@ def _check_events(events: Sequence[Request], watched: Range, log: ChangeLog) -> 
 
 
 def _event_ids(changes: Sequence[Change]) -> list[str]:
-    """The last change of a revision has the id REVISION, the k-th of the others REVISION.k."""
+    """Return the expected ids: REVISION for a revision's last change, otherwise REVISION.k for the k-th."""
     ids = []
     k = 0
     for change, following in zip(changes, [*changes[1:], None], strict=True):
@@ -216,7 +215,7 @@ def _event_ids(changes: Sequence[Change]) -> list[str]:
 
 
 def _id_order(event_id: str) -> tuple[int, int]:
-    """Sort key of event ids."""
+    """Return the sort key for an event id."""
     revision, point, k = event_id.partition(".")
     return int(revision), int(k) if point else 1 << 62
 

@@ -1,10 +1,12 @@
-"""A process that runs all workloads beyond single keys: access, bank, leases, locks, partitions, shared
-clients, watches and consistency levels. The last two compare revisions, so they need a store of one group.
+"""A process that runs all workloads that go beyond single keys.
 
-``python -m tools.nemesis.workloads --nodes HOST:PORT,... --requests FILE --history FILE ...``. Its standard
-input works as in ``single_key``. When it ends, ``watchers.LAST`` is written, and the watchers read on until
+These are access, bank, leases, locks, partitions, shared clients, watches and consistency levels. The last
+two compare revisions, so they need a single-group store.
+
+``python -m tools.nemesis.workloads --nodes HOST:PORT,... --requests FILE --history FILE ...``. Standard input
+works as in ``single_key``. When the input ends, ``watchers.LAST`` is written, and the watchers continue until
 they receive it. ``check_responses`` and ``check`` check the requests afterwards, and ``missing_coverage``
-makes sure that everything in ``REQUIRED`` has happened.
+verifies that everything in ``REQUIRED`` has happened.
 """
 
 from __future__ import annotations
@@ -31,9 +33,9 @@ WATCHERS_DEADLINE_S = 10.0
 LEVEL_CLIENTS = 4
 MAX_REPORTED = 5
 
-# Workloads that are checked by their responses and the final data,
+# Workloads that are checked against their responses and the final data.
 ANY_STORE = {"access": access, "bank": bank, "leases": leases, "locks": locks, "partitions": partitions}
-# and by the change log, which only a single group has.
+# Workloads that are checked against the change log, which only a single-group store has.
 ONE_GROUP = {
     "bank": bank,
     "leases": leases,
@@ -72,7 +74,7 @@ REQUIRED_OF_ONE_GROUP = (
     "stale reads",
     "session reads",
 )
-# Each is in a shard that the workloads use all the time.
+# Keys in the shards that the workloads use constantly.
 BUSY_KEYS = (bank.KEYS, partitions.FENCED_KEYS, *locks.LOCKS, *shared_clients.PREFIXES.values())
 
 
@@ -100,74 +102,89 @@ async def run(options: argparse.Namespace) -> None:
         def record_operation(operation: Operation) -> None:
             history.writelines(write_history([operation]))
 
-        def rng(name: str) -> random.Random:
+        def make_rng(name: str) -> random.Random:
             return random.Random(f"{options.seed} {name}")
 
-        def client(kind: Callable[..., WorkloadClient], name: str, *arguments: str) -> WorkloadClient:
-            return kind(name, nodes, rng(name), record, *arguments)
+        def make_client(
+            client_type: Callable[..., WorkloadClient], name: str, *arguments: str
+        ) -> WorkloadClient:
+            return client_type(name, nodes, make_rng(name), record, *arguments)
 
         is_sharded = options.groups > 1
-        banker = bank.ShardedBankClient if is_sharded else bank.BankClient
-        counts = {banker: 4, leases.LeaseClient: 3, locks.LockClient: 4}
+        bank_client_type = bank.ShardedBankClient if is_sharded else bank.BankClient
+        counts = {bank_client_type: 4, leases.LeaseClient: 3, locks.LockClient: 4}
         clients = [
-            client(kind, f"{kind.__name__}.{n}") for kind, count in counts.items() for n in range(count)
+            make_client(cls, f"{cls.__name__}.{n}") for cls, count in counts.items() for n in range(count)
         ]
         if options.admin_token:
             clients += [
-                client(access.Intruder, "a client without credentials", ""),
-                client(access.Intruder, "a client without permission", options.guest_token),
-                client(access.FormerWorker, "a client with a revoked token", options.admin_token),
+                make_client(access.Intruder, "a client without credentials", ""),
+                make_client(access.Intruder, "a client without permission", options.guest_token),
+                make_client(access.FormerWorker, "a client with a revoked token", options.admin_token),
             ]
-        has_ended = asyncio.Event()
-        async with asyncio.TaskGroup() as watching:
-            for each in () if is_sharded else watchers.RANGES:
-                name = f"watcher.{each}"
-                watching.create_task(run_watcher(watchers.Watcher(name, nodes, rng(name), record), has_ended))
-            async with asyncio.TaskGroup() as working:
+        last_key_written = asyncio.Event()
+        async with asyncio.TaskGroup() as watcher_tasks:
+            for range_name in () if is_sharded else watchers.RANGES:
+                name = f"watcher.{range_name}"
+                watcher_tasks.create_task(
+                    run_watcher(watchers.Watcher(name, nodes, make_rng(name), record), last_key_written)
+                )
+            async with asyncio.TaskGroup() as client_tasks:
                 for worker in clients:
-                    working.create_task(worker.run(stopping))
-                working.create_task(partitions.run_workers(nodes, rng("partitions"), record, stopping))
-                working.create_task(
-                    shared_clients.run(nodes, rng("shared"), record, record_operation, stopping)
+                    client_tasks.create_task(worker.run(stopping))
+                client_tasks.create_task(
+                    partitions.run_workers(nodes, make_rng("partitions"), record, stopping)
+                )
+                client_tasks.create_task(
+                    shared_clients.run(nodes, make_rng("shared"), record, record_operation, stopping)
                 )
                 session = read_levels.Session()
                 for number in range(0 if is_sharded else LEVEL_CLIENTS):
                     name = f"LevelClient.{number}"
                     reader = read_levels.LevelClient(
-                        name, nodes, rng(name), record, record_operation=record_operation, session=session
+                        name,
+                        nodes,
+                        make_rng(name),
+                        record,
+                        record_operation=record_operation,
+                        session=session,
                     )
-                    working.create_task(reader.run(stopping))
+                    client_tasks.create_task(reader.run(stopping))
                 await follow_members(nodes, stopping)
-            await client(LastKeyWriter, "last").run(stopping)
-            has_ended.set()
+            await make_client(LastKeyWriter, "last").run(stopping)
+            last_key_written.set()
 
 
-async def run_watcher(watcher: watchers.Watcher, has_ended: asyncio.Event) -> None:
-    """Stop it ``WATCHERS_DEADLINE_S`` after the last write: then the checker reports what it lacks."""
-    running = asyncio.create_task(watcher.run())
-    ending = asyncio.create_task(has_ended.wait())
-    await asyncio.wait((running, ending), return_when=asyncio.FIRST_COMPLETED)
+async def run_watcher(watcher: watchers.Watcher, last_key_written: asyncio.Event) -> None:
+    """Run a watcher until ``WATCHERS_DEADLINE_S`` after the last write. The checker reports any gaps."""
+    watcher_task = asyncio.create_task(watcher.run())
+    last_key_task = asyncio.create_task(last_key_written.wait())
+    await asyncio.wait((watcher_task, last_key_task), return_when=asyncio.FIRST_COMPLETED)
     with suppress(TimeoutError):
-        await asyncio.wait_for(running, WATCHERS_DEADLINE_S)
-    ending.cancel()
+        await asyncio.wait_for(watcher_task, WATCHERS_DEADLINE_S)
+    last_key_task.cancel()
 
 
 def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
-    """Return violations, which begin with the name of the workload. ``data``: at the end."""
+    """Return violations, prefixed with the workload's name. ``data`` is the store's final content."""
     return _named({name: workload.check_responses(requests, data) for name, workload in ANY_STORE.items()})
 
 
 def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
-    """Return the further violations that the change log shows."""
+    """Return the additional violations that the change log reveals."""
     return _named({name: workload.check(requests, log, times) for name, workload in ONE_GROUP.items()})
 
 
 def _named(violations: Mapping[str, Sequence[str]]) -> list[str]:
-    return [f"{name}: {violation}" for name, each in violations.items() for violation in each[:MAX_REPORTED]]
+    return [
+        f"{name}: {violation}"
+        for name, messages in violations.items()
+        for violation in messages[:MAX_REPORTED]
+    ]
 
 
 def count(requests: Sequence[Request]) -> Counter[str]:
-    """What has happened, and how often."""
+    """Return the coverage counters of all workloads."""
     counts: Counter[str] = Counter()
     for workload in (*WORKLOADS.values(), shared_clients):
         counts.update(workload.count(requests))
@@ -177,20 +194,20 @@ def count(requests: Sequence[Request]) -> Counter[str]:
 def missing_coverage(counts: Counter[str], *, is_sharded: bool) -> list[str]:
     """Return a violation for everything that is required, but never happened in a run."""
     required = REQUIRED + (() if is_sharded else REQUIRED_OF_ONE_GROUP)
-    return [f"not covered: {what}" for what in required if not counts[what]]
+    return [f"not covered: {event}" for event in required if not counts[event]]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="Run the workloads that go beyond single keys.")
-    parser.add_argument("--nodes", required=True, help="HOST:PORT,... of all nodes at the start")
+    parser.add_argument("--nodes", required=True, help="HOST:PORT,... of the initial nodes")
     parser.add_argument(
         "--requests", required=True, type=Path, help="output file, with a JSON object per line"
     )
     parser.add_argument("--history", required=True, type=Path, help="output file for single-key operations")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--groups", type=int, default=1, help="of the store")
-    parser.add_argument("--admin-token", default="", help="of a secured store")
-    parser.add_argument("--guest-token", default="", help="of a secured store")
+    parser.add_argument("--groups", type=int, default=1, help="number of groups in the store")
+    parser.add_argument("--admin-token", default="", help="admin token, if the store is secured")
+    parser.add_argument("--guest-token", default="", help="guest user's token, if the store is secured")
     options = parser.parse_args()
     return run_process(lambda: run(options))
 

@@ -1,1 +1,1 @@
-"""Runs with real clients: tasks that share their WebSockets, and queues (docs/internals/simulator.md)."""
+"""Simulations with real clients, covering shared WebSockets and queues (docs/internals/simulator.md)."""

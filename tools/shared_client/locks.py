@@ -1,4 +1,4 @@
-"""Tasks that wait for one lock, on the WebSockets that also carry the other calls of their clients.
+"""Tasks that compete for one lock, over the same WebSockets as their clients' other calls.
 
 They manage their leases themselves, because ``AsyncClient.lock`` reads the real clock.
 """
@@ -17,29 +17,29 @@ from tools.shared_client.workload import UNAVAILABLE
 _TTL_S = 2.0
 _TIMEOUT_S = 1.0
 
-# A lease certainly lives this long, although clocks drift.
+# A lease's guaranteed lifetime, allowing for clock drift.
 _SAFE_S = _TTL_S / 2
 _WAITS_S = (0.0, 0.05, 0.5)
 _MEAN_HOLD_S = 0.05
 
-# This share of the waits is cancelled, after this time on average.
+# Fraction of waits that are cancelled, and the mean delay before cancellation.
 _CANCELLED = 0.3
 _CANCEL_AFTER_S = 0.03
 
 
 class SharedLock:
-    """Checks that the lock has one holder at a time, and that its fencing tokens grow."""
+    """A lock workload that checks mutual exclusion, and that fencing tokens increase."""
 
     def __init__(self, name: str, random: Random) -> None:
         self._name = name
         self._random = random
         self._token = 0
 
-        # This is the lease of the holder, with the time until which it certainly lives.
+        # The holder's lease id -> the time until which the lease is certainly valid.
         self._holders: dict[int, float] = {}
 
     async def step(self, client: AsyncClient) -> None:
-        """Tries to get the lock, and holds it for a moment."""
+        """Try to acquire the lock, and hold it briefly."""
         safe_until = asyncio.get_running_loop().time() + _SAFE_S
         with suppress(*UNAVAILABLE, NoSuchLease):
             lease = (await client.grant(_TTL_S, key=self._name, timeout=_TIMEOUT_S)).lease
@@ -50,7 +50,7 @@ class SharedLock:
             await client.revoke(lease, timeout=_TIMEOUT_S)
 
     async def _acquire(self, client: AsyncClient, lease: int) -> int:
-        """Returns the fencing token. Raises ``TimeoutError`` if the wait is cancelled."""
+        """Acquire the lock and return the fencing token. Raises ``TimeoutError`` on cancellation."""
         random = self._random
         cancel_after_s = random.expovariate(1 / _CANCEL_AFTER_S) if random.random() < _CANCELLED else None
         async with asyncio.timeout(cancel_after_s):
@@ -66,4 +66,5 @@ class SharedLock:
             raise InvariantViolation(f"the lease {lease} gets the lock, but it is held: {self._holders}")
         if token <= self._token:
             raise InvariantViolation(f"the fencing token {token} follows {self._token}")
-        self._holders[lease], self._token = safe_until, token
+        self._holders[lease] = safe_until
+        self._token = token

@@ -1,6 +1,6 @@
-"""Runs one seed in which a job is claimed for a busy worker, but no response reaches that worker in time.
+"""A simulation in which a job is claimed for a busy worker, but no response reaches the worker in time.
 
-The runs of ``queue_run.py`` rarely get there: a retry fetches the delivery, or the lease ends soon anyway.
+``queue_run.py`` rarely reaches this state: a retry fetches the delivery, or the lease soon expires anyway.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from tools.shared_client.queue_users import Producer
 from tools.shared_client.store import PREFIX, StoreRun
 from tools.shared_client.workload import UNAVAILABLE
 
-# The lease outlasts the call that fails, and all that follows it.
+# The lease must outlive the failing call and the rest of the scenario.
 _TIMEOUT_S = 1.0
 _TTL_S = 6 * LONGEST_DELAY_S
 _PATIENCE_S = 30.0
 
 
 def lose_a_delivery(seed: int) -> SimulationReport:
-    """Runs one seed."""
+    """Run the simulation for one seed."""
     return run_and_report(_LossRun(seed))
 
 
@@ -43,38 +43,40 @@ class _LossRun(StoreRun):
             queue = client.queue("mail", ttl=_TTL_S)
 
             # This job runs until the end, so the worker keeps its lease.
-            long = await producer.put_now(queue.name, _PATIENCE_S)
+            long_job = await producer.put_now(queue.name, _PATIENCE_S)
             running = await queue.get()
-            lost = await producer.put_now(queue.name, _PATIENCE_S)
-            await self._take_without_response(queue, lost)
+            lost_job = await producer.put_now(queue.name, _PATIENCE_S)
+            await self._take_without_response(queue, lost_job)
 
-            asked_s = model.now_s
-            taken = await queue.get(wait=LONGEST_DELAY_S)
-            lost.require(taken, "stays with a worker that has never received it")
-            assert taken is not None
-            long.require(long.running is long.deliveries[0], "is released while its worker runs it")
-            lost.require(taken.attempt == 1, "has used up an attempt that never began")
-            for each in (taken, running):
-                job, delivery = model.note_arrival(each, asked_s)
+            requested_s = model.now_s
+            redelivered = await queue.get(wait=LONGEST_DELAY_S)
+            lost_job.require(redelivered, "stays with a worker that has never received it")
+            assert redelivered is not None
+            long_job.require(
+                long_job.running is long_job.deliveries[0], "is released while its worker runs it"
+            )
+            lost_job.require(redelivered.attempt == 1, "has used up an attempt that never began")
+            for received in (redelivered, running):
+                job, delivery = model.note_arrival(received, requested_s)
                 delivery.is_finished = True
-                await each.ack()
+                await received.ack()
                 job.require(job.end == "acknowledged", "isn't acknowledged, but its worker is told so")
 
     async def _take_without_response(self, queue: AsyncQueue, job: Job) -> None:
-        """Cuts the worker off from the moment when ``job`` is claimed, until its call has failed."""
+        """Request ``job``, and partition the worker from the time of the claim until the call fails."""
         sockets = self.clusters.sockets
         host = self._loop.name
 
-        def cut_at_claim(changes: list[Change]) -> None:
+        def partition_on_claim(changes: list[Change]) -> None:
             self._queues.note_changes(changes)
             if job.running is not None:
                 sockets.partition_counts[host] += 1
                 self._observe(self._queues.note_changes)
 
-        self._observe(cut_at_claim)
-        taken = None
+        self._observe(partition_on_claim)
+        received = None
         with suppress(*UNAVAILABLE):
-            taken = await queue.get(wait=0)
-        assert taken is None, "the delivery has arrived"
+            received = await queue.get(wait=0)
+        assert received is None, "the delivery has arrived"
         assert job.running is not None, "the job isn't claimed"
         sockets.heal_partition(host)

@@ -1,6 +1,6 @@
-"""What queues promise. The model sees each change of the store, and is told what the clients do and get.
+"""A model of the queue guarantees. It observes every store change, and the clients' requests and results.
 
-It knows neither ``later/`` nor ``workers/``. Each job has an id that no other job of the run has.
+The model ignores ``later/`` and ``workers/`` keys. Job ids are unique within a run.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from tools.shared_client.store import PREFIX
 
 MAX_ATTEMPTS = 3
 
-# Without faults, a job stays no longer than this with a worker that doesn't work on it.
+# Without faults, the longest that a job may stay claimed by a worker that isn't running it.
 LONGEST_DELAY_S = 10.0
 
-# The nodes' clocks are off by less than this.
+# Upper bound on the nodes' clock error.
 _CLOCK_ERROR_S = 0.02
 
 _JOB = re.compile(r"queues/\{\w+\}/jobs/(?P<due>\d{17})-(?P<id>\w+)-[\d.]+(?P<claim>/claim)?")
@@ -40,22 +40,22 @@ class Delivery:
     token: int
     at_s: float
 
-    # These jobs had a higher priority, and had waited since these times.
+    # Higher-priority jobs that this claim skipped: job id -> when the job started waiting.
     passed: dict[str, float]
     has_arrived: bool = False
 
-    # The worker has asked for an acknowledgement, and for a write with it.
+    # Whether the worker has requested an acknowledgement, and whether that includes a write.
     is_finished: bool = False
     writes: bool = False
 
-    # The worker has reported a failure whose error has this text, and may have given the job up with it.
+    # The error text that the worker reported, if any, and whether it also called ``give_up``.
     error: str = ""
     gives_up: bool = False
 
 
 @dataclass(slots=True)
 class Job:
-    """What a producer has tried to put, and what has become of it."""
+    """A job that a producer has tried to put, and its current state."""
 
     queue: str
     id: str
@@ -63,7 +63,7 @@ class Job:
     priority: int
     not_before_s: float
 
-    # It is put together with a write.
+    # Whether the job is put atomically with a write.
     writes: bool = False
     may_be_added: bool = True
     may_be_cancelled: bool = False
@@ -73,20 +73,20 @@ class Job:
     deliveries: list[Delivery] = field(default_factory=list)
     running: Delivery | None = None
 
-    # This is "acknowledged", "dead" or "cancelled" once the job has left its queue.
+    # "acknowledged", "dead" or "cancelled" once the job has left its queue; empty until then.
     end: str = ""
 
     def key(self, kind: str) -> str:
-        """Returns the key that is written when the job is ``put``, or ``done``."""
+        """Return the key that is written along with the job's "put" or "done" step."""
         return f"{PREFIX}{{{self.queue}}}/{kind}/{self.id}"
 
-    def require(self, condition: object, otherwise: str) -> None:
+    def require(self, condition: object, message: str) -> None:
         if not condition:
-            raise InvariantViolation(f"the job {self.id} of {self.queue} {otherwise}")
+            raise InvariantViolation(f"the job {self.id} of {self.queue} {message}")
 
 
 class QueueModel:
-    """All methods raise ``InvariantViolation``."""
+    """Tracks the state of every job, and raises ``InvariantViolation`` when a guarantee is broken."""
 
     def __init__(self, world: SimWorld) -> None:
         self.jobs: dict[str, Job] = {}
@@ -101,29 +101,29 @@ class QueueModel:
     def unfinished(self) -> list[Job]:
         return [job for job in self.jobs.values() if job.is_added and not job.end]
 
-    # -- what the store does -------------------------------------------------------------------------------
+    # -- store changes -------------------------------------------------------------------------------------
 
     def note_changes(self, changes: list[Change]) -> None:
-        for revision, some in groupby(changes, lambda change: change[0]):
-            # This has the changes of each job, by the kind of key. A deleted key has no value.
+        for revision, revision_changes in groupby(changes, lambda change: change[0]):
+            # Job id -> key kind -> new value, or None if the key was deleted.
             by_job: dict[str, dict[str, bytes | None]] = {}
-            for _, key, _, row in some:
+            for _, key, _, row in revision_changes:
                 value = None if row is None else unpack_item(row).value
-                if found := _JOB.fullmatch(key.decode("latin-1")):
-                    if found["claim"]:
-                        by_job.setdefault(found["id"], {})["claim"] = value
+                if match := _JOB.fullmatch(key.decode("latin-1")):
+                    if match["claim"]:
+                        by_job.setdefault(match["id"], {})["claim"] = value
                     elif row is not None:
-                        by_job.setdefault(found["id"], {})["due"] = found["due"].encode()
-                elif found := _OTHER.fullmatch(key.decode("latin-1")):
-                    if found["kind"] == "paused":
-                        (self.paused.discard if row is None else self.paused.add)(found["queue"])
+                        by_job.setdefault(match["id"], {})["due"] = match["due"].encode()
+                elif match := _OTHER.fullmatch(key.decode("latin-1")):
+                    if match["kind"] == "paused":
+                        (self.paused.discard if row is None else self.paused.add)(match["queue"])
                     else:
-                        by_job.setdefault(found["id"], {})[found["kind"]] = value
+                        by_job.setdefault(match["id"], {})[match["kind"]] = value
             for job_id, changed in by_job.items():
                 self._note_change(self.jobs[job_id], revision, changed)
 
     def _note_change(self, job: Job, revision: int, changed: dict[str, bytes | None]) -> None:
-        """Checks what one transaction has done with ``job``."""
+        """Check and record one transaction's changes to ``job``."""
         if job.end == "dead" and job.may_be_cancelled and changed == {"dead": None, "errors": None}:
             job.end = "cancelled"
             return
@@ -144,7 +144,8 @@ class QueueModel:
             self._note_claim(job, revision)
         elif is_new or "claim" in changed:
             due_s = int(changed.get("due") or 0) / 1e6 - EPOCH_MS / 1000
-            job.running, job.waits_since_s = None, max(self.now_s, due_s + _CLOCK_ERROR_S)
+            job.running = None
+            job.waits_since_s = max(self.now_s, due_s + _CLOCK_ERROR_S)
 
     def _check_failure(self, job: Job, record: dict[str, str]) -> None:
         job.require(job.running, "gets an error while it doesn't run")
@@ -154,18 +155,21 @@ class QueueModel:
 
     def _note_claim(self, job: Job, token: int) -> None:
         now_s = self.now_s
-        last = job.deliveries[-1].token if job.deliveries else 0
+        last_token = job.deliveries[-1].token if job.deliveries else 0
         self._world.trace(f"the job {job.id} of {job.queue} is claimed at revision {token}")
         job.require(job.running is None, "is delivered while it runs")
         job.require(job.queue not in self.paused, "is delivered during a pause")
-        job.require(token > last, f"has the fencing token {token} after {last}")
+        job.require(token > last_token, f"has the fencing token {token} after {last_token}")
         early_s = job.not_before_s - now_s
         job.require(early_s < _CLOCK_ERROR_S, f"is delivered {early_s:.3f} s before it is due")
-        rivals = [each for each in self.unfinished if each.queue == job.queue and each.waits_since_s < now_s]
-        passed = {each.id: each.waits_since_s for each in rivals if each.priority > job.priority}
-        has_overtaken = any(each.waits_since_s < job.waits_since_s for each in rivals)
+        waiting_jobs = [
+            other for other in self.unfinished if other.queue == job.queue and other.waits_since_s < now_s
+        ]
+        skipped = {other.id: other.waits_since_s for other in waiting_jobs if other.priority > job.priority}
+        has_overtaken = any(other.waits_since_s < job.waits_since_s for other in waiting_jobs)
         self._world.probes["job overtakes an older one"] += has_overtaken
-        job.running, job.waits_since_s = Delivery(token, now_s, passed), inf
+        job.running = Delivery(token, now_s, skipped)
+        job.waits_since_s = inf
         job.deliveries.append(job.running)
 
     def _note_end(self, job: Job, changed: dict[str, bytes | None]) -> None:
@@ -182,36 +186,37 @@ class QueueModel:
         else:
             job.end = "cancelled"
             job.require(job.may_be_cancelled and written is None, "is removed, but not by its worker")
-        job.running, job.waits_since_s = None, inf
+        job.running = None
+        job.waits_since_s = inf
         self._world.probes[f"job {job.end}"] += 1
         self._world.probes["job never reached its worker"] += any(
-            not each.has_arrived for each in job.deliveries
+            not attempt.has_arrived for attempt in job.deliveries
         )
 
-    # -- what clients see ----------------------------------------------------------------------------------
+    # -- client observations -------------------------------------------------------------------------------
 
-    def note_arrival(self, taken: AsyncJob, asked_s: float) -> tuple[Job, Delivery]:
-        """Checks a delivery that a worker has got. It has asked for it at ``asked_s`` or later."""
-        job = self.jobs[taken.id]
-        delivery = next((each for each in job.deliveries if each.token == taken.fencing_token), None)
-        job.require(delivery, f"arrives with the unknown fencing token {taken.fencing_token}")
+    def note_arrival(self, received: AsyncJob, requested_s: float) -> tuple[Job, Delivery]:
+        """Check and record a delivery that a worker received, and requested at ``requested_s`` or later."""
+        job = self.jobs[received.id]
+        delivery = next((claim for claim in job.deliveries if claim.token == received.fencing_token), None)
+        job.require(delivery, f"arrives with the unknown fencing token {received.fencing_token}")
         assert delivery is not None
         job.require(not delivery.has_arrived, "arrives twice with one fencing token")
-        job.require((taken.value, taken.priority) == (job.value, job.priority), "has changed")
-        job.require(0 < taken.attempt <= len(job.deliveries), f"arrives as the attempt {taken.attempt}")
-        passed = [other for other, since_s in delivery.passed.items() if since_s < asked_s]
-        job.require(not passed, f"is delivered before {passed}, which have a higher priority")
+        job.require((received.value, received.priority) == (job.value, job.priority), "has changed")
+        job.require(0 < received.attempt <= len(job.deliveries), f"arrives as the attempt {received.attempt}")
+        skipped = [other for other, since_s in delivery.passed.items() if since_s < requested_s]
+        job.require(not skipped, f"is delivered before {skipped}, which have a higher priority")
         delivery.has_arrived = True
         return job, delivery
 
     def note_delay(self, job: Job, failed: Delivery, until_s: float) -> None:
-        """Records that a worker has been told that a retry of ``job`` is delayed."""
-        later = [each.at_s for each in job.deliveries if each.token > failed.token]
-        job.require(min(later, default=inf) > until_s - _CLOCK_ERROR_S, "is retried too early")
+        """Record that the store confirmed a delayed retry of ``job``, and check that none came early."""
+        retry_times = [delivery.at_s for delivery in job.deliveries if delivery.token > failed.token]
+        job.require(min(retry_times, default=inf) > until_s - _CLOCK_ERROR_S, "is retried too early")
         job.not_before_s = max(job.not_before_s, until_s)
 
     def check_running(self, healthy_since_s: float) -> None:
-        """Checks that no job is stuck with a worker. The work on a job takes less than a second."""
+        """Check that no job is stuck with a worker. Running a job takes less than a second."""
         for job in self.unfinished:
             since_s = inf if job.running is None else max(job.running.at_s, healthy_since_s)
             job.require(self.now_s - since_s <= LONGEST_DELAY_S, "stays with a worker that doesn't run it")

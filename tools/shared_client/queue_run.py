@@ -1,9 +1,9 @@
-"""Runs one seed in which real clients put and work on jobs, while nodes and workers fail and shards move.
+"""A simulation in which real clients put and run jobs, while nodes and workers fail and shards move.
 
-1. Jobs arrive during all kinds of faults.
-2. After the faults, all jobs must end.
-3. Pauses race with claims.
-4. One node hangs, and must not delay a job for long.
+- First, jobs arrive during all kinds of faults.
+- After the faults, all jobs must finish.
+- Next, queue pauses race with claims.
+- Finally, one node hangs, which must not delay a job for long.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ _BURSTS = 8
 _BURST_S = 1.5
 _PUTS = 6
 
-# Each worker has these queues, and this concurrency. 0 means that it calls ``get``.
+# Worker name -> (queues, concurrency). With a concurrency of 0, the worker calls ``get``.
 _WORKERS = {
     "w1": (("mail",), 1),
     "w2": (("images",), 2),
@@ -58,23 +58,23 @@ _WORKERS = {
 }
 _LONGEST_PAUSE_MS = 4_000.0
 
-# After the faults, all jobs end within this time. One that kills its workers takes a TTL for each attempt.
+# Time limit for all jobs to finish after the faults. A job that kills its workers takes one TTL per attempt.
 _DRAINING_S = 90.0
 _POLL_S = 0.25
 
-# A put outlasts a node that hangs within this time.
+# A put timeout that is long enough to fail over from a hung node.
 _PATIENCE_S = 30.0
 
-# So many pauses follow a put within this time, which is about that of a commit.
+# Number of races, and the maximum delay between the put and the pause, which is about the commit latency.
 _RACES = 6
 _RACE_S = 0.01
 
-# After this time, all pauses have ended, and all workers wait.
+# Time for all pauses to end and all workers to become idle.
 _SETTLING_S = 5.0
 
 
 def play(seed: int) -> SimulationReport:
-    """Runs one seed."""
+    """Run the simulation for one seed."""
     return run_and_report(QueueRun(seed))
 
 
@@ -140,64 +140,64 @@ class QueueRun(StoreRun):
         self.clusters.sockets.faults = _SOCKET_FAULTS
         mover = start_task(self._move_shards([f"{{{name}}}".encode() for name in QUEUES], _BURST_S))
         tasks: list[asyncio.Task[None]] = []
-        pausing = None
+        pause_task = None
         for _ in range(_BURSTS):
             steps = [*[producer.put] * _PUTS, producer.cancel, self._strike, self._disturb]
             tasks += [start_task(_after(random.expovariate(1 / 0.1), step)) for step in steps]
 
-            # The model has only one operator who pauses queues.
-            if (pausing is None or pausing.done()) and random.random() < 0.5:
+            # The model assumes that only one operator pauses queues.
+            if (pause_task is None or pause_task.done()) and random.random() < 0.5:
                 pause = partial(producer.pause, random.choice(tuple(QUEUES)), random.uniform(0, 1))
-                tasks.append(pausing := start_task(_after(random.expovariate(1 / 0.1), pause)))
+                tasks.append(pause_task := start_task(_after(random.expovariate(1 / 0.1), pause)))
             await asyncio.sleep(_BURST_S)
         mover.cancel()
         await asyncio.wait(tasks)
 
     async def _disturb(self) -> None:
-        """Kills, deploys or pauses a worker, or lets a node hang."""
+        """Kill, gracefully stop or pause a random worker, or make a node hang."""
         random = self.world.random
         draw = self.world.random.random()
         worker = random.choice(self._workers)
-        for_ms = random.uniform(0, _LONGEST_PAUSE_MS)
+        duration_ms = random.uniform(0, _LONGEST_PAUSE_MS)
         if draw < 0.15:
             self.world.call_later(0.0, worker.kill)
         elif draw < 0.4:
             worker.deploy()
         elif draw < 0.6:
-            worker.pause(for_ms)
+            worker.pause(duration_ms)
         elif draw < 0.8 and (servers := list(self._calls_at_nodes())):
             server = random.choice(servers)
             server.pause()
-            self.world.call_later(for_ms, server.resume)
+            self.world.call_later(duration_ms, server.resume)
 
     # -- after the faults ----------------------------------------------------------------------------------
 
     async def _drain(self, client: AsyncClient) -> None:
-        """Waits until all jobs have ended."""
+        """Wait until all jobs have left their queues."""
         model = self._queues
-        began_s = self._queues.now_s
+        started_s = self._queues.now_s
         for worker in self._workers:
             worker.loop.resume()
         while model.unfinished:
             # A call that has failed may still pause a queue.
             for name in sorted(model.paused):
                 await self._until_served(client.queue(name).resume)
-            model.check_running(began_s)
+            model.check_running(started_s)
             for job in model.unfinished:
-                job.require(model.now_s < began_s + _DRAINING_S, "never ends")
+                job.require(model.now_s < started_s + _DRAINING_S, "never ends")
             await asyncio.sleep(_POLL_S)
 
     async def _race_with_pauses(self, producer: Producer) -> None:
-        """Pauses a queue just when its workers claim a new job. Random pauses would rarely do that."""
+        """Pause a queue just as its workers claim a new job. Random pauses would rarely hit this race."""
         random = self.world.random
         for name in random.choices(tuple(QUEUES), k=_RACES):
-            putting = asyncio.create_task(producer.put_now(name, _PATIENCE_S))
+            put_task = asyncio.create_task(producer.put_now(name, _PATIENCE_S))
             await _after(random.uniform(0, _RACE_S), partial(producer.pause, name, _RACE_S))
-            await putting
+            await put_task
             await asyncio.sleep(_POLL_S)
 
     async def _hang_a_node(self, producer: Producer, client: AsyncClient) -> None:
-        """Puts a job while a node hangs, at which workers may wait. The other two nodes must deliver it."""
+        """Put a job while a node hangs, possibly with waiting workers. The other two must deliver it."""
         model = self._queues
         random = self.world.random
         await asyncio.sleep(_SETTLING_S)
@@ -206,30 +206,32 @@ class QueueRun(StoreRun):
         if len(group.servers) == 1:
             return
         await self._until_served(client.queue(name).resume)
-        hanging = random.choice(list(group.servers.values()))
-        hanging.pause()
+        hung_server = random.choice(list(group.servers.values()))
+        hung_server.pause()
         job = await producer.put_now(name, _PATIENCE_S)
         put_s = model.now_s
-        while not any(each.has_arrived for each in job.deliveries):
-            job.require(model.now_s <= put_s + LONGEST_DELAY_S, f"is delayed by {hanging.name}, which hangs")
+        while not any(delivery.has_arrived for delivery in job.deliveries):
+            job.require(
+                model.now_s <= put_s + LONGEST_DELAY_S, f"is delayed by {hung_server.name}, which hangs"
+            )
             await asyncio.sleep(_POLL_S)
         self.world.probes["job delivered while a node hangs"] += 1
 
-        # The node may now claim jobs for requests that the workers have given up.
-        hanging.resume()
+        # The node may now claim jobs for requests that the workers have abandoned.
+        hung_server.resume()
         await asyncio.wait([self.clusters.start_client_task(producer.put()) for _ in range(_PUTS)])
 
         # A put that has timed out may still be applied.
         await asyncio.sleep(_BURST_S)
 
     async def _check_rest(self, client: AsyncClient) -> None:
-        """Checks that only the dead letters are left."""
+        """Check that only the dead letters remain."""
         for name in QUEUES:
             dead = [job.id for job in self._queues.jobs.values() if (job.queue, job.end) == (name, "dead")]
             prefix = f"queues/{{{name}}}/"
-            keys = {each.key.removeprefix(prefix) for each in (await client.page(prefix=prefix)).items}
-            keys = {each for each in keys if not each.startswith("workers/")}
-            if keys - {"paused"} != {f"{kind}/{each}" for kind in ("dead", "errors") for each in dead}:
+            keys = {item.key.removeprefix(prefix) for item in (await client.page(prefix=prefix)).items}
+            keys = {key for key in keys if not key.startswith("workers/")}
+            if keys - {"paused"} != {f"{kind}/{job_id}" for kind in ("dead", "errors") for job_id in dead}:
                 raise InvariantViolation(
                     f"the queue {name} has the keys {sorted(keys)}, and the dead jobs {dead}"
                 )

@@ -1,6 +1,6 @@
-"""Runs one seed in which jobs are put in quick succession, through chosen nodes.
+"""A simulation in which jobs are put in quick succession, through specific nodes.
 
-The runs of ``queue_run.py`` put too few jobs to run ahead of the clock, and don't count entries of the log.
+``queue_run.py`` puts too few jobs to run ahead of the clock, and doesn't count log entries.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _JOBS_PER_PUT = 20
 
 
 def stream_jobs(seed: int) -> SimulationReport:
-    """Runs one seed."""
+    """Run the simulation for one seed."""
     return run_and_report(_StreamRun(seed))
 
 
@@ -47,27 +47,27 @@ class _StreamRun(StoreRun):
             await self._check_order(queues)
 
     async def _check_entries(self, queue: AsyncQueue) -> None:
-        """Checks that most jobs for a waiting worker are claimed by the entry that adds them."""
-        adding = set[int]()
-        claiming = set[int]()
+        """Check that most jobs for a waiting worker are added and claimed in the same log entry."""
+        add_entries = set[int]()
+        claim_entries = set[int]()
 
-        def note_entry(changes: list[Change]) -> None:
+        def record_entry(changes: list[Change]) -> None:
             entry = max(server._applied_batch_count for server in self.groups[0].servers.values())
             keys = [key for _, key, _, row in changes if row is not None]
-            adding.update(entry for key in keys if b"/ids/" in key)
-            claiming.update(entry for key in keys if key.endswith(CLAIM_SUFFIX))
+            add_entries.update(entry for key in keys if b"/ids/" in key)
+            claim_entries.update(entry for key in keys if key.endswith(CLAIM_SUFFIX))
 
-        self._observe(note_entry)
+        self._observe(record_entry)
         for _ in range(_SINGLE_JOBS):
-            taking = asyncio.create_task(queue.get())
+            get_task = asyncio.create_task(queue.get())
             await asyncio.sleep(_IDLE_S)
             await queue.put("")
-            await (await taking).ack()
-        if (shared := len(adding & claiming)) <= _SINGLE_JOBS / 2:
+            await (await get_task).ack()
+        if (shared := len(add_entries & claim_entries)) <= _SINGLE_JOBS / 2:
             raise InvariantViolation(f"only {shared} of {_SINGLE_JOBS} jobs share an entry with their claim")
 
     async def _check_order(self, queues: list[AsyncQueue]) -> None:
-        """Checks that jobs keep their order after a burst, while the nodes take turns."""
+        """Check that jobs stay in order when a burst is followed by puts through random nodes."""
         priority = self.world.random.choice((-100, -1, 1, 100))
         ids = [f"{number:03}" for number in reversed(range(_BURST_JOBS + 4 * _SINGLE_JOBS))]
         for start in range(0, _BURST_JOBS, _JOBS_PER_PUT):

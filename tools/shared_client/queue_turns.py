@@ -1,7 +1,7 @@
-"""Runs one seed in which a worker with a backlog in one queue gets a job in another.
+"""A fairness simulation: a worker with a backlog in one queue must still run a job from another queue.
 
-In every second seed, the two queues are in different groups. The backlogs of ``queue_run.py`` are too short
-to starve a queue.
+With odd seeds, the two queues are in different groups. The backlogs in ``queue_run.py`` are too short to
+starve a queue.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _PATIENCE_S = 30.0
 
 
 def take_turns(seed: int) -> SimulationReport:
-    """Runs one seed."""
+    """Run the simulation for one seed."""
     # The worker must not handle the signals of the real process.
     with patch.object(lifecycle, "stop_on_sigterm", lambda *_: nullcontext()):
         return run_and_report(_TurnsRun(seed))
@@ -47,13 +47,13 @@ class _TurnsRun(StoreRun):
             producer = Producer(client, self._queues, self.clusters)
             backlog = [await producer.put_now("mail", _PATIENCE_S) for _ in range(_BACKLOG)]
             functions = dict.fromkeys(("images", "mail"), self._work_on)
-            working = asyncio.create_task(client.work(functions, concurrency=2))
+            worker_task = asyncio.create_task(client.work(functions, concurrency=2))
             await asyncio.sleep(2 * _WORK_S)
-            single = await producer.put_now("images", _PATIENCE_S)
-            while not single.end:
-                single.require(not backlog[-1].deliveries, "starves behind the backlog of another queue")
+            image_job = await producer.put_now("images", _PATIENCE_S)
+            while not image_job.end:
+                image_job.require(not backlog[-1].deliveries, "starves behind the backlog of another queue")
                 await asyncio.sleep(_WORK_S)
-        await working
+        await worker_task
 
     async def _separate_queues(self) -> None:
         await self.operators.add_second_group()
@@ -63,7 +63,7 @@ class _TurnsRun(StoreRun):
             await asyncio.sleep(_WORK_S)
         mover.cancel()
 
-    async def _work_on(self, taken: AsyncJob) -> None:
-        _, delivery = self._queues.note_arrival(taken, 0.0)
+    async def _work_on(self, received: AsyncJob) -> None:
+        _, delivery = self._queues.note_arrival(received, 0.0)
         await asyncio.sleep(_WORK_S)
         delivery.is_finished = True

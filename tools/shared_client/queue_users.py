@@ -1,4 +1,4 @@
-"""Producers and workers of queues, which tell the model what they do."""
+"""Queue producers and workers that report their actions to the model."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from raftkv.state_machine.commands.results import MAX_STORED_RESULT_BYTES
 from tools.shared_client.queue_model import MAX_ATTEMPTS, Delivery, Job, QueueModel
 from tools.shared_client.workload import UNAVAILABLE
 
-# Each queue has jobs with these priorities. With one below 0, a node chooses the next job in another way.
+# Job priorities for each queue. Negative priorities make a node select the next job differently.
 QUEUES = {"mail": (0, 0, 1, 100), "images": (-100, -1, 0, 0, 7)}
 
-# The node doesn't keep a large job for the retry of a request.
+# Job values. A large job exceeds the result size that a node stores for request retries.
 _SMALL = b"small"
 _LARGE = bytes(MAX_STORED_RESULT_BYTES + 1)
 _FAILS = b"fails"
@@ -52,7 +52,7 @@ class Producer:
         return job
 
     async def put(self) -> None:
-        """Puts one job or several, sometimes with a write, whose condition may be false."""
+        """Put one or several jobs, sometimes with a conditional write whose condition may fail."""
         random = self._random
         name = random.choice(tuple(QUEUES))
         delay_s = random.choice(_DELAYS_S)
@@ -65,26 +65,27 @@ class Producer:
         at = datetime.fromtimestamp(time.time() + delay_s, UTC)
         options |= random.choice(({"delay": delay_s}, {"at": at}))
         if draw > 0.6:
-            job.writes, job.may_be_added = True, draw < 0.95
+            job.writes = True
+            job.may_be_added = draw < 0.95
             condition = absent if job.may_be_added else exists
             options |= {"writes": [Put(job.key("put"), "")], "when": [condition(job.key("put"))]}
         try:
             if len(jobs) > 1:
-                await queue.put_many({each.id: each.value for each in jobs}, **options)
+                await queue.put_many({new_job.id: new_job.value for new_job in jobs}, **options)
             else:
                 await queue.put(job.value, id=job.id, if_duplicate="raise", **options)
         except ConditionFailed:
             job.require(not job.may_be_added, "is refused, although its condition holds")
         except UNAVAILABLE as error:
-            for each in jobs if error.outcome is Outcome.NOT_APPLIED else ():
-                each.require(not each.is_added, f"is added, but its producer gets {error!r}")
-                each.may_be_added = False
+            for new_job in jobs if error.outcome is Outcome.NOT_APPLIED else ():
+                new_job.require(not new_job.is_added, f"is added, but its producer gets {error!r}")
+                new_job.may_be_added = False
         else:
-            for each in jobs:
-                each.require(each.is_added, "is lost: it was put, but isn't in the store")
+            for new_job in jobs:
+                new_job.require(new_job.is_added, "is lost: it was put, but isn't in the store")
 
     async def cancel(self) -> None:
-        if not (jobs := [each for each in self._model.unfinished if not each.may_be_cancelled]):
+        if not (jobs := [job for job in self._model.unfinished if not job.may_be_cancelled]):
             return
         job = self._random.choice(jobs)
         job.may_be_cancelled = True
@@ -94,34 +95,34 @@ class Producer:
             job.require(is_removed or job.end != "cancelled", "is cancelled, but the producer isn't told")
 
     async def put_now(self, name: str, timeout_s: float) -> Job:
-        """Puts an ordinary job. Raises ``RaftkvError``."""
+        """Put a small job with no delay. Raises ``RaftkvError``."""
         job = self._new_job(name, _SMALL)
         await self._client.queue(name).put(job.value, id=job.id, timeout=timeout_s)
         return job
 
-    async def pause(self, name: str, for_s: float) -> None:
-        """Pauses a queue for a while. If a call fails, it may stay paused."""
+    async def pause(self, name: str, duration_s: float) -> None:
+        """Pause a queue and resume it later. If a call fails, the queue may stay paused."""
         queue = self._client.queue(name)
         with suppress(*UNAVAILABLE):
             await queue.pause()
             if queue.name not in self._model.paused:
                 raise InvariantViolation(f"the queue {queue.name} isn't paused after the call")
-            await asyncio.sleep(for_s)
+            await asyncio.sleep(duration_s)
             await queue.resume()
             self._probes["queue paused and resumed"] += 1
 
 
 class _ProcessLoop(NetworkLoop):
     def kill(self) -> None:
-        """Ends the process. Its coroutines aren't closed, because that would run their ``finally`` blocks."""
+        """Kill the process without closing its coroutines, which would run their ``finally`` blocks."""
         self._closed = self._iteration_pending = True
         self.sockets.reset_connections(self)
 
 
 class WorkerProcess:
-    """A process that works on ``queues``, and is started again when it has ended.
+    """A simulated worker process for ``queues``, which restarts whenever it exits.
 
-    With a ``concurrency``, it calls ``work``. With 0, it calls ``get`` in a loop.
+    It calls ``work``, or ``get`` in a loop if ``concurrency`` is 0.
     """
 
     def __init__(
@@ -143,12 +144,12 @@ class WorkerProcess:
         self._queues = queues
         self._concurrency = concurrency
 
-        # The loops of ended processes stay here, so that their coroutines aren't closed.
+        # Retains the loops of dead processes, so that their coroutines aren't closed.
         self._loops: list[_ProcessLoop] = []
         self._client: AsyncClient | None = None
         self._busy_slots = 0
 
-        # The process has asked for each job that it can still get at this time or later.
+        # Lower bound on when the process requested any job that it can still receive.
         self._asked_s = 0.0
 
     @property
@@ -158,27 +159,29 @@ class WorkerProcess:
     def start(self) -> None:
         self._world.record_timeline_event(self.name, "starts")
         self._loops.append(_ProcessLoop(self._sockets, self.name))  # type: ignore[abstract]
-        self._client, self._busy_slots, self._asked_s = None, 0, self._model.now_s
+        self._client = None
+        self._busy_slots = 0
+        self._asked_s = self._model.now_s
         self.loop.create_task(self._main()).add_done_callback(self._note_exit)
 
-    def kill(self, how: str = "is killed") -> None:
+    def kill(self, description: str = "is killed") -> None:
         if not self.loop.is_closed():
-            self._world.record_timeline_event(self.name, how)
+            self._world.record_timeline_event(self.name, description)
             self._world.probes["worker killed with a job"] += self._busy_slots > 0
             self.loop.kill()
             self._world.call_later(self._random.uniform(0, _RESTART_MS), self.start)
 
     def deploy(self) -> None:
-        """Stops the process in an orderly way, as SIGTERM does."""
+        """Shut the process down gracefully, as SIGTERM does."""
         if self._client is not None:
             self._world.record_timeline_event(self.name, "is told to stop")
             self._world.probes["worker stopped with a job"] += self._busy_slots > 0
             self.loop.post_external_callback(self._client.stop)
 
-    def pause(self, for_ms: float) -> None:
-        self._world.record_timeline_event(self.name, f"is paused for {for_ms:.0f} ms")
+    def pause(self, duration_ms: float) -> None:
+        self._world.record_timeline_event(self.name, f"is paused for {duration_ms:.0f} ms")
         self.loop.pause()
-        self._world.call_later(for_ms, self.loop.resume)
+        self._world.call_later(duration_ms, self.loop.resume)
 
     def _note_exit(self, main: asyncio.Task[None]) -> None:
         if (error := main.exception()) is not None:
@@ -202,21 +205,21 @@ class WorkerProcess:
 
     async def _get(self, queue: AsyncQueue) -> None:
         self._asked_s = self._model.now_s
-        if (taken := await queue.get(wait=self._random.choice((0.0, 0.3, 2.0)))) is not None:
-            async with taken:
-                await self._work_on(taken)
+        if (received := await queue.get(wait=self._random.choice((0.0, 0.3, 2.0)))) is not None:
+            async with received:
+                await self._work_on(received)
 
-    async def _work_on(self, taken: AsyncJob) -> None:
-        """A worker only logs the errors of its function, but an unexpected one must end the run."""
+    async def _work_on(self, received: AsyncJob) -> None:
+        """Run a job, and fail the simulation on an unexpected error, which the worker would only log."""
         try:
-            await self._run(taken)
+            await self._run(received)
         except (*UNAVAILABLE, JobLost, _Failed):
             raise
         except Exception as error:
             self._world.fail(error)
 
-    async def _run(self, taken: AsyncJob) -> None:
-        job, delivery = self._model.note_arrival(taken, self._asked_s)
+    async def _run(self, received: AsyncJob) -> None:
+        job, delivery = self._model.note_arrival(received, self._asked_s)
         self._busy_slots += 1
         try:
             if job.value == _KILLS:
@@ -227,40 +230,43 @@ class WorkerProcess:
             if self._busy_slots == self._concurrency:
                 self._asked_s = self._model.now_s
             self._busy_slots -= 1
-        await self._end(taken, job, delivery)
+        await self._end(received, job, delivery)
 
-    async def _end(self, taken: AsyncJob, job: Job, delivery: Delivery) -> None:
+    async def _end(self, received: AsyncJob, job: Job, delivery: Delivery) -> None:
         draw = self._random.random()
         if job.value == _FAILS or draw < 0.05:
             delivery.error = f"failure {delivery.token}"
             raise _Failed(delivery.error)
         if draw < 0.07:
-            delivery.error, delivery.gives_up = f"no use {delivery.token}", True
-            await taken.give_up(delivery.error)
+            delivery.error = f"no use {delivery.token}"
+            delivery.gives_up = True
+            await received.give_up(delivery.error)
             job.require(job.end, "stays in its queue, although it was given up")
         elif draw < 0.09:
             delivery.error = NotANumber.__name__
             with suppress(NotANumber):
-                await taken.ack(Put(job.key("done"), "text"), Increment(job.key("done")))
+                await received.ack(Put(job.key("done"), "text"), Increment(job.key("done")))
         elif draw < 0.15:
             delay_s = self._random.choice(_DELAYS_S)
             until_s = self._model.now_s + delay_s
-            await taken.retry(delay_s)
+            await received.retry(delay_s)
             self._model.note_delay(job, delivery, until_s)
         elif draw < 0.2:
-            await taken.release()
+            await received.release()
         else:
-            # Without a write, the worker acknowledges the job, and may take the next one with that.
-            delivery.is_finished, delivery.writes = True, draw < 0.6
+            # Without a write, the worker acknowledges automatically, and may claim the next job in the same
+            # request.
+            delivery.is_finished = True
+            delivery.writes = draw < 0.6
             if delivery.writes:
-                await self._acknowledge(taken, job, delivery)
+                await self._acknowledge(received, job, delivery)
 
-    async def _acknowledge(self, taken: AsyncJob, job: Job, delivery: Delivery) -> None:
+    async def _acknowledge(self, received: AsyncJob, job: Job, delivery: Delivery) -> None:
         def is_applied() -> bool:
             return job.end == "acknowledged" and job.deliveries[-1] is delivery
 
-        # Django's tasks end in the second way, which may take the next job.
-        acknowledge = self._random.choice((taken.ack, taken._claimed.ack_and_prefetch))
+        # Django tasks use ``ack_and_prefetch``, which may claim the next job.
+        acknowledge = self._random.choice((received.ack, received._claimed.ack_and_prefetch))
         try:
             await acknowledge(Put(job.key("done"), str(delivery.token)))
         except RaftkvError as error:
@@ -273,4 +279,4 @@ class WorkerProcess:
 
 
 class _Failed(Exception):
-    """The attempt of a job fails on purpose."""
+    """A deliberate failure of a job attempt."""

@@ -1,4 +1,4 @@
-"""Real clients that record, as probes, what becomes of the calls on their WebSockets."""
+"""Real clients that record the outcomes of their WebSocket calls as probes."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class _ObservedWebSockets(AsyncWebSocketPool):
 
 
 class _ObservedCall:
-    """A ``WebSocketCall`` that counts its fate when it is first closed."""
+    """A ``WebSocketCall`` wrapper that counts the call's outcome when it is first closed."""
 
     def __init__(self, call: WebSocketCall, request: Request, probes: Counter[str]) -> None:
         self._call = call
@@ -81,11 +81,11 @@ def _probes_of(request: Request, result: BufferedResponse | RequestNotSent | NoR
         return ["call handed back to REST"]
     if not isinstance(result, BufferedResponse):
         return [f"{kind} lost with its WebSocket"]
-    found = [ANSWERED, f"{kind} answered on a WebSocket"]
+    probes = [ANSWERED, f"{kind} answered on a WebSocket"]
     if result.status == HTTPStatus.UNAUTHORIZED:
-        found.append("revoked token refused on a WebSocket")
+        probes.append("revoked token refused on a WebSocket")
     if result.status == HTTPStatus.FORBIDDEN:
-        found.append("call without permission refused on a WebSocket")
+        probes.append("call without permission refused on a WebSocket")
     if "connection" in result.headers:
-        found.append("stopping node answered on a WebSocket")
-    return found
+        probes.append("stopping node answered on a WebSocket")
+    return probes

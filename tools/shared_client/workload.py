@@ -1,4 +1,4 @@
-"""Tasks that share one client, and what they may see. The nemesis runs them, too.
+"""The workload and result checks for tasks that share one client. The nemesis also uses it.
 
 Gets, puts and deletes are recorded for the linearizability checker. The versions in their results also show a
 write that was applied twice. Transactions increment a counter, which is checked here. The calls have various
@@ -37,15 +37,16 @@ UNAVAILABLE = (
         errors.WrongCluster,
     ),
 )
-# Transactions read this value up to twice. A node keeps such a result for a retry, but not much more.
+# Transactions read this value up to twice, which is close to the largest result that a node stores for
+# retries.
 _VALUE_TO_READ = b"v" * (MAX_STORED_RESULT_BYTES // 3)
 _TIMEOUTS_S = (0.02, 0.15, 0.5, 2.0, 5.0, 5.0)
-_CANCELLED = 0.1  # share of the calls
+_CANCELLED = 0.1  # fraction of the calls
 _CANCEL_AFTER_S = 0.005  # on average
 
 
 class SharedClient:
-    """The workload of one client. Each of the tasks calls ``step`` again and again.
+    """The workload of one client. Each task calls ``step`` repeatedly.
 
     ``client`` must have the methods of ``AsyncClient``.
     """
@@ -60,9 +61,9 @@ class SharedClient:
         prefix: str,
         now: Callable[[], float],
     ) -> None:
-        """The keys under ``prefix`` must be in one shard, and only used here.
+        """Create the workload. ``now`` is the history's clock.
 
-        ``now`` is the history's clock.
+        The keys under ``prefix`` must be in one shard, and nothing else may use them.
         """
         self.name = name
         self.client = client
@@ -74,21 +75,21 @@ class SharedClient:
         self._read_key = f"{prefix}value"
         self._numbers = count()
 
-        # This is the last mod_revision that a task has seen for each key, or 0 for a missing key.
+        # The last mod_revision that a task has seen for each key, or 0 for a missing key.
         self._mod_revisions: dict[bytes, int] = {}
 
-        # Increments have returned these values.
+        # The values that increments have returned.
         self._counted: set[int] = set()
 
-        # This many increments were applied, or may still be.
+        # Number of increments that were applied, or may still be.
         self._increments = 0
 
     async def prepare(self) -> None:
-        """Writes the value that transactions read. Raises ``RaftkvError``, and can then be repeated."""
+        """Write the value that transactions read. Safe to retry after ``RaftkvError``."""
         await self.client.put(self._read_key, _VALUE_TO_READ)
 
     async def step(self, key: bytes) -> None:
-        """Makes one call, which is usually about ``key``. Raises if its result is wrong."""
+        """Make one random call, usually on ``key``. Raises if the result is wrong."""
         draw = self._random.random()
         revision = self._mod_revisions.get(key, 0)
         value = f"{self.name}-{next(self._numbers)}".encode()
@@ -107,12 +108,12 @@ class SharedClient:
             await self._perform(history.Get(key))
 
     async def check_counter(self) -> None:
-        """Checks that each increment was applied once. Raises ``RaftkvError``, and can then be repeated."""
+        """Check that each increment was applied once. Safe to retry after ``RaftkvError``."""
         item = await self.client.get(self._counter_key)
         total = int(item.value) if item else 0
-        least = max(self._counted, default=0)
-        if not least <= total <= self._increments:
-            raise InvariantViolation(f"{self.name} has counted {total}, not {least} to {self._increments}")
+        minimum = max(self._counted, default=0)
+        if not minimum <= total <= self._increments:
+            raise InvariantViolation(f"{self.name} has counted {total}, not {minimum} to {self._increments}")
 
     async def _increment(self) -> None:
         reads = [operations.Get(self._read_key)] * self._random.randint(0, 2)
@@ -123,21 +124,21 @@ class SharedClient:
         self._increments -= outcome is RecordedOutcome.FAIL
         if result is None:
             return
-        counted, *items = result.results
-        if counted.value in self._counted or not before < counted.value <= self._increments:
+        counter, *items = result.results
+        if counter.value in self._counted or not before < counter.value <= self._increments:
             raise InvariantViolation(
-                f"an increment of {self.name} returns {counted.value}, but the counter was at least {before},"
+                f"an increment of {self.name} returns {counter.value}, but the counter was at least {before},"
                 f" at most {self._increments} increments were applied, and each returns another value"
             )
         if [item.value for item in items] != [_VALUE_TO_READ] * len(reads):
             raise InvariantViolation(f"a transaction of {self.name} reads {items}")
-        self._counted.add(counted.value)
+        self._counted.add(counter.value)
 
     async def _perform(self, action: Action) -> None:
-        began_s = self._now()
+        started_s = self._now()
         outcome, result = await self._call(lambda timeout_s: self.send(action, timeout_s))
         ended_s = inf if outcome is RecordedOutcome.UNKNOWN else self._now()
-        self._record(Operation(self.name, action, began_s, ended_s, outcome, result))
+        self._record(Operation(self.name, action, started_s, ended_s, outcome, result))
         match result:
             case history.WriteResult(int(revision)) | history.ConditionNotMet(int(revision)):
                 self._mod_revisions[action.key] = revision
@@ -145,7 +146,7 @@ class SharedClient:
                 self._mod_revisions[action.key] = 0
 
     async def send(self, action: Action, timeout_s: float) -> history.Result:
-        """Makes the call for ``action``, without recording it. Raises ``RaftkvError``."""
+        """Make the call for ``action`` without recording it. Raises ``RaftkvError``."""
         if isinstance(action, history.Get):
             item = await self.client.get(action.key, timeout=timeout_s)
             return history.ReadResult(
@@ -165,7 +166,7 @@ class SharedClient:
             return history.ConditionNotMet(extra["mod_revision"], extra["revision"])
 
     async def _call(self, call: Callable[[float], Awaitable[T]]) -> tuple[RecordedOutcome, T | None]:
-        """Makes a call with a random timeout, and sometimes cancels it."""
+        """Make a call with a random timeout, and sometimes cancel it."""
         random = self._random
         result = None
         cancel_after_s = random.expovariate(1 / _CANCEL_AFTER_S) if random.random() < _CANCELLED else None

@@ -1,4 +1,4 @@
-"""For web servers: gunicorn --workers 3 shop.wsgi"""
+"""The WSGI entry point. Start it with: gunicorn --workers 3 shop.wsgi"""
 
 import os
 

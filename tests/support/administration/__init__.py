@@ -1,5 +1,5 @@
-"""An operator runs documented commands in any order, while clients work: a model-based test.
+"""A model-based test in which an operator runs documented commands in any order, under client load.
 
-``commands`` has the operator's steps, ``model`` what the stores must contain after them, and ``clients``
-compares that with what real nodes answer. See docs/internals/nemesis.md.
+``commands`` defines the operator's steps, ``model`` tracks the expected contents of the stores, and
+``clients`` compares the model with the responses of real nodes. See docs/internals/nemesis.md.
 """

@@ -1,6 +1,6 @@
-"""The clients: an ordinary user that works during each command, and the invariants after it.
+"""The client workload that runs during each command, and the invariants that are checked afterwards.
 
-A store may be unavailable for a while, but every answer that it gives must agree with the model.
+A store may be temporarily unavailable, but all of its responses must agree with the model.
 """
 
 from __future__ import annotations
@@ -24,61 +24,61 @@ LOCK = {"ttl": "1h"}
 
 
 def answered(node: Node, token: str, method: str, target: str, document: object = None) -> Answer:
-    """Repeat a request while the store is unavailable, and says that it wasn't applied."""
-    answers: list[Answer] = []
+    """Send a request, and retry while the store is unavailable if it is a GET or wasn't applied."""
+    responses: list[Answer] = []
 
-    def objection() -> object:
-        answers.append(answer := send(node, token, method, target, document))
-        may_repeat = answer.is_unavailable and (method == "GET" or answer.body["outcome"] == "not_applied")
-        return may_repeat and f"{method} {target} at {node.url}: {answer}"
+    def find_problem() -> object:
+        responses.append(response := send(node, token, method, target, document))
+        may_retry = response.is_unavailable and (method == "GET" or response.body["outcome"] == "not_applied")
+        return may_retry and f"{method} {target} at {node.url}: {response}"
 
-    until_no(objection)
-    return answers[-1]
+    until_no(find_problem)
+    return responses[-1]
 
 
 def settled_table(store: Store) -> dict[str, Any]:
-    """Wait until no shard moves, and all groups know all others. Return the table of shards."""
+    """Wait until no shard is moving and all groups know each other. Return the shard table."""
     urls = {name: [group.node.url] for name, group in store.groups.items()}
     tables: list[dict[str, Any]] = []
 
-    def objection() -> object:
+    def find_problem() -> object:
         tables[:] = [answered(node, ROOT_TOKEN, "GET", "/v1/shards").body for node in store.nodes]
         for name, table in zip(store.groups, tables, strict=True):
             if (known := {group["name"]: group["urls"] for group in table["groups"]}) != urls:
                 return f"{name} knows the groups {known}, not {urls}"
-            if moving := [each for each in table["shards"] if each["moves_to"] or each["wanted"]]:
+            if moving := [shard for shard in table["shards"] if shard["moves_to"] or shard["wanted"]]:
                 return f"{name} says that shards move: {moving[:3]}"
             if table["shards"] != tables[0]["shards"]:
                 return f"{name} knows other owners than the home cluster"
         return None
 
-    until_no(objection)
+    until_no(find_problem)
     return tables[0]
 
 
 def owners(store: Store) -> dict[str, str]:
-    """The group of each tag, once no shard moves."""
+    """Wait until no shard is moving, and return the group that owns each tag."""
     shards = settled_table(store)["shards"]
     return {tag: shards[shard_of_key(tag.encode())]["group"] for tag in TAGS}
 
 
 class Clients:
     def __init__(self, token: str) -> None:
-        """``token``: of a writer that all backups have."""
-        self.other_tokens: list[Token] = []  # of any store, valid or not
+        """Authenticate with ``token``, which must belong to a writer that exists in all backups."""
+        self.other_tokens: list[Token] = []  # from any store, valid or not
         self._token = token
         self._numbers = count()
 
     @contextmanager
     def working(self, store: Store, nodes: Sequence[Node], tags: Sequence[str] = TAGS) -> Iterator[None]:
-        """Within the block, write the keys of ``tags`` through ``nodes``."""
+        """Write keys with ``tags`` through ``nodes`` in a background thread until the block exits."""
         stopping = threading.Event()
 
         def work() -> None:
-            for turn in count():
+            for iteration in count():
                 if not nodes or not tags or stopping.wait(PAUSE_S):
                     return
-                self._write(store, nodes[turn // len(tags) % len(nodes)], tags[turn % len(tags)])
+                self._write(store, nodes[iteration // len(tags) % len(nodes)], tags[iteration % len(tags)])
 
         with ThreadPoolExecutor(1) as pool:
             worker = pool.submit(work)
@@ -89,7 +89,7 @@ class Clients:
             worker.result()
 
     def _write(self, store: Store, node: Node, tag: str) -> bool:
-        """Create a key, and perhaps delete another. Returns whether the first was acknowledged."""
+        """Create a key, and possibly delete the oldest. Return whether the creation was acknowledged."""
         content = store.contents[tag]
         key = f"{tag}/{next(self._numbers):06}"
         store.written.add(key)
@@ -108,17 +108,17 @@ class Clients:
         return bool(is_created)
 
     def _change(self, node: Node, method: str, key: str) -> bool | None:
-        """Whether it was applied; None: that is unknown."""
-        answer = send(node, self._token, method, f"/v1/kv/{quote(key)}?timeout=1s")
-        if answer.is_unavailable:
-            return False if answer.body["outcome"] == "not_applied" else None
-        assert answer.status in (200, 201), f"{method} {key} at {node.url}: {answer}"
+        """Send a write. Return whether it was applied, or None if the outcome is unknown."""
+        response = send(node, self._token, method, f"/v1/kv/{quote(key)}?timeout=1s")
+        if response.is_unavailable:
+            return False if response.body["outcome"] == "not_applied" else None
+        assert response.status in (200, 201), f"{method} {key} at {node.url}: {response}"
         return True
 
     # -- invariants ----------------------------------------------------------------------------------------
 
     def check(self, store: Store) -> None:
-        """Raises AssertionError."""
+        """Assert all invariants of ``store``."""
         for node in store.outsiders:
             self.check_refusal(node)
         for node in store.nodes:
@@ -127,11 +127,11 @@ class Clients:
         settled_table(store)
         for tag in TAGS:
             self._check_lock(store, tag)
-            for node in store.nodes:  # the next check must find these, too
+            for node in store.nodes:  # the next check must find these writes, too
                 until_no(lambda: not self._write(store, node, tag) and f"{node.url} can't write {tag}")  # noqa: B023
 
     def _check_keys(self, store: Store, node: Node) -> None:
-        """No acknowledged write is lost, and no key comes back or comes from another store."""
+        """Check that no acknowledged write is lost, and no key reappears or leaks from another store."""
         listing = answered(node, self._token, "GET", "/v1/kv?prefix=&limit=1000")
         assert listing.status == 200, f"{node.url} can't list the keys: {listing}"
         listed = {item["key"] for item in listing.body["items"]}
@@ -141,7 +141,7 @@ class Clients:
         assert not extra, f"{store.title} has keys that it must not have, at {node.url}: {sorted(extra)}"
 
     def _check_lock(self, store: Store, tag: str) -> None:
-        """The lock has one holder, whichever group is asked. The next one gets a larger fencing token."""
+        """Check that the lock is exclusive across all groups, and that its fencing tokens increase."""
         content = store.contents[tag]
         path = f"/v1/locks/{quote(tag)}"
         node = store.nodes[next(self._numbers) % len(store.nodes)]
@@ -149,13 +149,16 @@ class Clients:
         token = holder["fencing_token"] if holder else 0
         assert content.holder in (token, ANY_HOLDER), f"lock {tag} is held by {token}, not {content.holder}"
         if token:
-            for each in store.nodes:
-                second = answered(each, self._token, "POST", f"{path}?wait=5ms", LOCK)
-                assert second.status == 409, f"lock {tag} has two holders, at {each.url}: {token}, {second}"
+            for contender in store.nodes:
+                second = answered(contender, self._token, "POST", f"{path}?wait=5ms", LOCK)
+                assert second.status == 409, (
+                    f"lock {tag} has two holders, at {contender.url}: {token}, {second}"
+                )
             answered(node, self._token, "DELETE", f"{path}?fencing_token={token}")
         granted = answered(node, self._token, "POST", f"{path}?wait=0s", LOCK)
         assert granted.status == 200, f"lock {tag} is free, but can't be acquired: {granted}"
-        content.holder, highest = granted.body["fencing_token"], store.highest_tokens[tag]
+        content.holder = granted.body["fencing_token"]
+        highest = store.highest_tokens[tag]
         assert content.holder > highest, f"fencing token {content.holder} of lock {tag} follows {highest}"
         store.highest_tokens[tag] = content.holder
         if not store.is_sharded:  # a lease from before the second group would keep its shard from moving
@@ -163,27 +166,30 @@ class Clients:
             content.holder = 0
 
     def _check_access(self, store: Store, node: Node) -> None:
-        """Each token permits what the store's accounts say, for the keys of all groups."""
-        having = [content for content in store.contents.values() if content.certain]
+        """Check that each token grants exactly the modeled access to the keys of all groups."""
+        non_empty = [content for content in store.contents.values() if content.certain]
         for token in (NO_TOKEN, *self.other_tokens):
             expected = store.accounts.status(token)
-            for target in ("/v1/kv?prefix=", *(f"/v1/kv/{quote(min(each.certain))}" for each in having)):
+            for target in (
+                "/v1/kv?prefix=",
+                *(f"/v1/kv/{quote(min(content.certain))}" for content in non_empty),
+            ):
                 status = answered(node, token.secret, "GET", target).status
                 assert status == expected, (
                     f"client {token.id} got {status}, not {expected}: {node.url}{target}"
                 )
 
     def check_refusal(self, node: Node) -> None:
-        """A group that isn't a member serves no client."""
-        for token in ("", self._token, *(each.secret for each in self.other_tokens)):
+        """Check that a node whose group isn't a member of the store rejects all clients."""
+        for token in ("", self._token, *(other_token.secret for other_token in self.other_tokens)):
             for tag in TAGS:
                 for method, query in (("PUT", "timeout=50ms"), ("GET", "timeout=50ms&consistency=stale")):
-                    answer = send(node, token, method, f"/v1/kv/{quote(tag)}?{query}")
-                    is_refused = answer.is_unavailable or answer.status in (401, 403)
-                    assert is_refused, f"{node.url} isn't a member, but serves {method} {tag}: {answer}"
+                    response = send(node, token, method, f"/v1/kv/{quote(tag)}?{query}")
+                    is_rejected = response.is_unavailable or response.status in (401, 403)
+                    assert is_rejected, f"{node.url} isn't a member, but serves {method} {tag}: {response}"
 
     def until_fenced(self, node: Node) -> None:
-        """An old incarnation may need a moment to learn that it was replaced."""
+        """Wait until the old incarnation of a group learns that it was replaced."""
         target = "/v1/kv?prefix=&timeout=1s"
         until_no(
             lambda: (

@@ -1,6 +1,6 @@
-"""The operator's machines: nodes in real processes, the ``raftkv`` command, and the story of what was done.
+"""The operator's machines: real node processes, the ``raftkv`` command, and the story of all actions.
 
-Each node is a cluster of its own. All have the same root token.
+Each node is a single-node cluster. All nodes share one root token.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ NO_RESPONSE = 0
 
 
 class Answer(NamedTuple):
-    """``status``: of HTTP, or ``NO_RESPONSE``."""
+    """A decoded JSON response. ``status`` is the HTTP status, or ``NO_RESPONSE``."""
 
     status: int
     body: dict[str, Any]
@@ -38,7 +38,7 @@ class Answer(NamedTuple):
 
 
 def send(node: Node, token: str, method: str, target: str, document: object = None) -> Answer:
-    """Send a request once. ``token``: "" for none."""
+    """Send a request without retrying. An empty ``token`` sends no credentials."""
     headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
     body = b"" if document is None else json.dumps(document).encode()
     try:
@@ -52,23 +52,23 @@ def send(node: Node, token: str, method: str, target: str, document: object = No
         return Answer(NO_RESPONSE, {"outcome": "unknown", "detail": repr(error)})
 
 
-def until_no(objection: Callable[[], object]) -> None:
-    """Wait until there is no objection. Raises ``AssertionError`` with the last one."""
-    objections: list[object] = []
+def until_no(find_problem: Callable[[], object]) -> None:
+    """Poll until ``find_problem`` returns a falsy value. On timeout, fail with the last problem."""
+    problems: list[object] = []
 
     def is_settled() -> bool:
-        objections.append(objection())
-        return not objections[-1]
+        problems.append(find_problem())
+        return not problems[-1]
 
     try:
         block_until(is_settled, "the store")
     except AssertionError as error:
-        raise AssertionError(f"{error}. The last objection: {objections[-1:]}") from error
+        raise AssertionError(f"{error}. The last objection: {problems[-1:]}") from error
 
 
 class Machines:
     def __init__(self, parent: Path, program: Sequence[str]) -> None:
-        """``parent``: of their directory. ``program``: runs the nodes."""
+        """Create a working directory under ``parent``. ``program`` is the command that runs a node."""
         self.story: list[str] = []
         self.directory = Path(tempfile.mkdtemp(dir=parent))
         self._program = tuple(program)
@@ -92,28 +92,29 @@ class Machines:
     # -- nodes ---------------------------------------------------------------------------------------------
 
     def plan(self, group: str, port: int = 0) -> Node:
-        """A node with an empty data directory. ``port``: 0 for a new one."""
+        """Define a node with an empty data directory, without starting it. Port 0 reserves a new port."""
         port = port or reserve_ports(1)[0]
         data_dir = self.directory / f"{group}-{next(self._numbers)}"
         options = ("--root-token-file", str(self._token_file))
         node = Node("n1", port, port + PEER_PORT_OFFSET, data_dir, options=options, group=group)
-        node.cluster, node.program = f"n1={node.peer_address}", self._program
+        node.cluster = f"n1={node.peer_address}"
+        node.program = self._program
         self._nodes.append(node)
         return node
 
     def start(self, *nodes: Node) -> None:
-        """Start them, and wait until each has elected itself."""
+        """Start the nodes, and wait until each has elected itself."""
         for node in nodes:
             self.tell(f"raftkv serve --data-dir {node.data_dir} --listen {node.host}:{node.port} &")
             node.start()
         for node in nodes:
 
-            def objection(node: Node = node) -> object:
+            def find_problem(node: Node = node) -> object:
                 assert node.alive, f"{node.data_dir.name} has exited: {node.log_tail(5)}"
                 status = send(node, ROOT_TOKEN, "GET", "/v1/status")
                 return status.body.get("role") != "leader" and f"{node.url} doesn't lead: {status}"
 
-            until_no(objection)
+            until_no(find_problem)
 
     def kill(self, *nodes: Node) -> None:
         for node in nodes:
@@ -123,13 +124,15 @@ class Machines:
     # -- commands ------------------------------------------------------------------------------------------
 
     def run(self, *arguments: object, at: Node | None = None, is_refused: bool = False) -> Any:
-        """Run ``raftkv``, and return its output as JSON. ``at``: the node that it asks, as the administrator.
-        ``is_refused``: it must exit with 1, not with 0.
+        """Run ``raftkv``, and return its parsed JSON output.
+
+        The command connects to the node ``at`` as the administrator. With ``is_refused``, it must exit with 1
+        instead of 0.
         """
-        words = [*map(str, arguments), *(() if at is None else ("--endpoints", at.url))]
-        self.tell(f"raftkv {' '.join(words)}{'  # must be refused' if is_refused else ''}")
+        argv = [*map(str, arguments), *(() if at is None else ("--endpoints", at.url))]
+        self.tell(f"raftkv {' '.join(argv)}{'  # must be refused' if is_refused else ''}")
         if at is not None:
-            words += ["--token-file", str(self._token_file), "--timeout", f"{DEADLINE_S / 2:g}s"]
-        result = CliRunner().invoke(main, [*words, "--output", "json"], catch_exceptions=False)
+            argv += ["--token-file", str(self._token_file), "--timeout", f"{DEADLINE_S / 2:g}s"]
+        result = CliRunner().invoke(main, [*argv, "--output", "json"], catch_exceptions=False)
         assert result.exit_code == int(is_refused), f"Exit code {result.exit_code}: {result.output[:1000]}"
         return None if is_refused else json.loads(result.stdout)

@@ -1,6 +1,6 @@
-"""What a store must contain, according to the documentation. It knows no code of the server.
+"""A model of a store's expected contents, based on the documentation and independent of the server code.
 
-Clients use a few tags. Each tag has keys and a lock, which are in one shard.
+Clients use a few tags. Each tag has keys and a lock, all in the same shard.
 """
 
 from __future__ import annotations
@@ -14,17 +14,18 @@ from tests.support.cluster.harness import Node
 
 HOME = "g1"
 TAGS = ("{ant}", "{bee}", "{cow}", "{dog}", "{elk}")
-WRITER, GUEST = "writer", "guest"  # roles: for all keys, and for none that clients use
+WRITER = "writer"  # role with access to all keys
+GUEST = "guest"  # role without access to the clients' keys
 ANY_HOLDER = -1
 
 
 @dataclass(slots=True)
 class Content:
-    """Of one tag. The store must have the keys in ``certain``, and no others than those in ``possible``."""
+    """A tag's expected state. All keys in ``certain`` must exist, and only keys in ``possible`` may."""
 
     certain: set[str] = field(default_factory=set)
     possible: set[str] = field(default_factory=set)
-    holder: int = 0  # of the lock: its fencing token; 0: it is free; or ``ANY_HOLDER``
+    holder: int = 0  # the lock holder's fencing token, 0 if the lock is free, or ``ANY_HOLDER``
 
 
 class Token(NamedTuple):
@@ -41,7 +42,7 @@ class Accounts:
     users: dict[Token, str] = field(default_factory=dict)
 
     def status(self, token: Token) -> int:
-        """Of a request with this token for a key that only writers may use."""
+        """Return the expected HTTP status when ``token`` requests a key that only writers may access."""
         if token not in self.users:
             return 401
         return 200 if self.roles[self.users[token]] == WRITER else 403
@@ -49,7 +50,7 @@ class Accounts:
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """``origin``: the node with which it began; a restored group has that of the original."""
+    """A single-node group. ``origin`` is its first node, which a restored group inherits."""
 
     node: Node
     origin: Node
@@ -60,8 +61,8 @@ class Backup:
     file: str
     is_sharded: bool
     groups: dict[str, Group]
-    urls: dict[str, str]  # by group, at that time
-    owners: dict[str, str]  # by tag; without those that were moving
+    urls: dict[str, str]  # by group, at the time of the backup
+    owners: dict[str, str]  # by tag, excluding tags whose shards were moving
     contents: dict[str, Content]
     accounts: Accounts
 
@@ -73,11 +74,11 @@ class Store:
     is_sharded: bool = False
     contents: dict[str, Content] = field(default_factory=lambda: {tag: Content() for tag in TAGS})
     accounts: Accounts = field(default_factory=Accounts)
-    removed: dict[str, Group] = field(default_factory=dict)  # they still run
-    replaced: list[Node] = field(default_factory=list)  # so do these
+    removed: dict[str, Group] = field(default_factory=dict)  # still running
+    replaced: list[Node] = field(default_factory=list)  # still running
     backups: list[Backup] = field(default_factory=list)
-    # No restore undoes these:
-    written: set[str] = field(default_factory=set)  # all keys that it may ever have had
+    # A restore doesn't roll back these fields:
+    written: set[str] = field(default_factory=set)  # all keys that the store may ever have contained
     highest_tokens: dict[str, int] = field(default_factory=lambda: dict.fromkeys(TAGS, 0))  # fencing tokens
 
     @property
@@ -95,14 +96,15 @@ class Store:
 
     def restore_all(self, backup: Backup) -> None:
         self.is_sharded = backup.is_sharded
-        self.contents, self.accounts = deepcopy(backup.contents), deepcopy(backup.accounts)
+        self.contents = deepcopy(backup.contents)
+        self.accounts = deepcopy(backup.accounts)
 
     def restore_groups(self, backup: Backup, names: Collection[str], owners: dict[str, str]) -> None:
-        """The other groups lose nothing. ``owners``: of the tags, before the restore."""
+        """Roll back only the groups in ``names``. ``owners`` maps tags to groups before the restore."""
         for tag, owner in owners.items():
             if owner in names and backup.owners.get(tag) == owner:
                 self.contents[tag] = deepcopy(backup.contents[tag])
-            elif owner in names:  # the group didn't have it at the time of the backup
+            elif owner in names:  # the group didn't own the tag at the time of the backup
                 self.contents[tag] = Content(set(), {key for key in self.written if tag in key}, ANY_HOLDER)
         if HOME in names:
             self.accounts = deepcopy(backup.accounts)

@@ -1,4 +1,4 @@
-"""Users with different permissions on one node, and what each sends to authenticate."""
+"""Test users with different permissions on one node, and their authentication headers."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from tests.support.state_machine.encoded import encode_txn
 ROOT_TOKEN = "0123456789abcdef0123456789abcdef"
 PASSWORD = "correct horse"
 HASHED = "scrypt$2$1$1$" + "$".join(
-    b64encode(each).decode() for each in (b"salt", _scrypt(PASSWORD, b"salt", 2, 1, 1))
+    b64encode(part).decode() for part in (b"salt", _scrypt(PASSWORD, b"salt", 2, 1, 1))
 )
 ON_K = (b"k", b"k\0")
 ROLES: dict[str, list[Permission]] = {
-    "state": [],  # sees the state of the cluster
+    "state": [],  # may only see the cluster state
     "reader": [Permission(frozenset({Action.READ}), *ON_K)],
     "writer": [Permission(frozenset({Action.WRITE}), *ON_K)],
     "watcher": [Permission(frozenset({Action.READ, Action.WATCH}), *ON_K)],
@@ -32,10 +32,10 @@ ROLES: dict[str, list[Permission]] = {
 
 @dataclass
 class Accounts:
-    """``headers`` by user: each has the role of the same name; "none" has no role."""
+    """Authentication headers by user. Each user has the role of the same name; "none" has no role."""
 
     headers: dict[str, list[tuple[str, str]]]
-    invalid: dict[str, list[tuple[str, str]]]  # by what is wrong
+    invalid: dict[str, list[tuple[str, str]]]  # invalid credentials, keyed by their defect
 
 
 def bearer(token: str) -> list[tuple[str, str]]:
@@ -69,13 +69,13 @@ async def _create(node: RestNode) -> Accounts:
     await node.service.propose(
         encode_txn([], [encode(_make_put_operation(TOKEN_PREFIX, token.id, fields))], [])
     )
-    other = tokens["reader"].rpartition("~")[2]
+    other_secret = tokens["reader"].rpartition("~")[2]
     return Accounts(
         {name: bearer(token) for name, token in tokens.items()},
         {
             "nothing": [],
             "garbage": bearer("garbage"),
-            "wrong secret": bearer(f"{tokens['admin'].rpartition('~')[0]}~{other}"),
+            "wrong secret": bearer(f"{tokens['admin'].rpartition('~')[0]}~{other_secret}"),
             "deleted": bearer(deleted),
             "deleted user": bearer(former),
             "expired": bearer(expired),

@@ -1,4 +1,4 @@
-"""Keeps reads waiting for the cluster until a test releases them."""
+"""Fake read barriers that block until the test releases them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.api.node import RestNode
 
 
 class HeldBarriers:
-    """Replaces the barriers of a node. They are numbered from 0, in the order in which they begin."""
+    """A replacement for a node's read barriers, which are numbered from 0 in the order they start."""
 
     def __init__(self, node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
         self._node = node
@@ -22,7 +22,7 @@ class HeldBarriers:
         return self._waiting[-1]
 
     def wait_for(self, count: int) -> None:
-        """Wait until ``count`` barriers have begun."""
+        """Wait until ``count`` barriers have started."""
         self._node.wait(lambda: len(self._waiting) == count)
 
     def release(self, number: int) -> None:

@@ -1,4 +1,4 @@
-"""A minimal client of ``/v1/socket``, which can also send what the real clients wouldn't."""
+"""A minimal ``/v1/socket`` client that can also send invalid messages."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ HANDSHAKE = {
 
 
 class Socket(Connection):
-    """An open socket. ``credentials`` are headers of its handshake. ``protocol`` can send any frame."""
+    """An open WebSocket. ``credentials`` are handshake headers. Use ``protocol`` to send arbitrary frames."""
 
     def __init__(self, node: RestNode, credentials: Headers = ()) -> None:
         super().__init__(node)
-        opened = self.request("GET", SOCKET_PATH, [*HANDSHAKE.items(), *credentials])
-        assert opened.status == 101, opened
+        response = self.request("GET", SOCKET_PATH, [*HANDSHAKE.items(), *credentials])
+        assert response.status == 101, response
         self.protocol = Protocol(Side.CLIENT, max_size=None)
         self._numbers = count(1)
         self._frames: deque[Any] = deque()
@@ -37,7 +37,7 @@ class Socket(Connection):
         self.max_calls = msgspec.msgpack.decode(self.frame().data, type=ServerHello).max_calls
 
     def flush(self) -> None:
-        """Send the frames that ``protocol`` has been given."""
+        """Send the frames queued in ``protocol``."""
         self.send(b"".join(self.protocol.data_to_send()))
 
     def send_message(self, message: object) -> None:
@@ -51,7 +51,7 @@ class Socket(Connection):
         return number
 
     def begin_many(self, times: int, method: str, target: str, body: bytes = b"") -> list[int]:
-        """Send equal calls in one message, and return their numbers."""
+        """Send identical calls in one message, and return their numbers."""
         numbers = [next(self._numbers) for _ in range(times)]
         self.send_message([(number, method, target, {}, body) for number in numbers])
         return numbers
@@ -63,13 +63,13 @@ class Socket(Connection):
         while number not in self._replies:
             frame = self.frame()
             assert frame.opcode is Opcode.BINARY, frame
-            for each in msgspec.msgpack.decode(frame.data, type=list[CallResponse]):
-                assert each.number not in self._replies
-                self._replies[each.number] = Reply(each.status, each.headers, each.body)
+            for response in msgspec.msgpack.decode(frame.data, type=list[CallResponse]):
+                assert response.number not in self._replies
+                self._replies[response.number] = Reply(response.status, response.headers, response.body)
         return self._replies.pop(number)
 
     def frame(self) -> Frame:
-        """Return the next frame. Raises ``EOFError`` if the node has closed the connection."""
+        """Return the next frame. Raise ``EOFError`` if the node has closed the connection."""
         while not self._frames:
             data = self._file.read1()
             if not data:
@@ -80,7 +80,7 @@ class Socket(Connection):
         return frame
 
     def closing(self) -> tuple[int, str] | None:
-        """Wait until the node closes the connection. Return the code and the reason, if it has sent them."""
+        """Wait until the node closes the connection. Return the close frame's code and reason, if any."""
         with suppress(EOFError, ConnectionResetError):
             while True:
                 self.frame()

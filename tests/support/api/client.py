@@ -1,4 +1,4 @@
-"""A minimal HTTP/1.1 client on a blocking socket, which can also send what client libraries wouldn't."""
+"""A minimal blocking HTTP/1.1 client that can also send malformed requests."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Headers = Iterable[tuple[str, str | bytes]]
 
 @dataclass(frozen=True)
 class Reply:
-    """``headers`` by lower-case name; one that came twice is joined with a comma."""
+    """An HTTP response. Header names are lowercase, and repeated headers are joined with commas."""
 
     status: int
     headers: dict[str, str]
@@ -31,24 +31,26 @@ class Reply:
 
     @property
     def is_from_aiohttp(self) -> bool:
-        """Whether aiohttp answered without asking raftkv, as it does for invalid HTTP."""
+        """Whether aiohttp responded without calling raftkv, as it does for invalid HTTP."""
         return "raftkv-cluster" not in self.headers
 
 
 class Connection:
-    """One keep-alive connection. Every read has a deadline, so that a server that hangs fails the test."""
+    """A keep-alive connection. Every read has a deadline, so a hung server fails the test."""
 
     def __init__(self, node: RestNode) -> None:
-        made = node.loop.connect(node.port)
+        raw_socket = node.loop.connect(node.port)
         certificates = node.certificates
-        self._socket = made if certificates is None else TlsSocket(made, certificates.current.outgoing)
+        self._socket = (
+            raw_socket if certificates is None else TlsSocket(raw_socket, certificates.current.outgoing)
+        )
         self._file = self._socket.makefile("rb")
 
     def __enter__(self) -> Connection:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
 
@@ -57,8 +59,8 @@ class Connection:
         self._socket.close()
 
     def end(self) -> None:
-        """Say that nothing more will be sent; answers can still come."""
-        with suppress(OSError):  # the server was quicker
+        """Close the sending side of the connection. Responses can still arrive."""
+        with suppress(OSError):  # the server closed the connection first
             self._socket.shutdown(socket.SHUT_WR)
 
     def send(self, data: bytes) -> None:
@@ -71,9 +73,10 @@ class Connection:
         return self.reply(method)
 
     def reply(self, method: str = "GET") -> Reply:
-        """The next answer; ``method`` is the request's, for an answer to HEAD has no body."""
+        """Read the next response. The request's ``method`` matters because HEAD responses have no body."""
         line = self._file.readline()
-        assert line.startswith(b"HTTP/"), f"no answer but {line!r}"  # the version is the request's
+        # the version matches the request's
+        assert line.startswith(b"HTTP/"), f"no answer but {line!r}"
         status = int(line.split(b" ")[1])
         headers: dict[str, str] = {}
         while (line := self._file.readline()) != b"\r\n":
@@ -87,11 +90,11 @@ class Connection:
         return Reply(status, headers, body)
 
     def lines(self) -> list[bytes]:
-        """All that comes until the server closes the connection."""
+        """Read all lines until the server closes the connection."""
         return self._file.readlines()
 
     def is_closed(self) -> bool:
-        """Whether the server closed the connection, and sent nothing before. Waits for either."""
+        """Wait for data or a close, and return whether the server closed without sending more data."""
         try:
             return self._file.peek(1) == b""
         except ConnectionResetError:
@@ -100,7 +103,7 @@ class Connection:
 
 @contextmanager
 def streamed(node: RestNode, target: str, headers: Headers = ()) -> Iterator[http.client.HTTPResponse]:
-    """The response to a GET, of which only the headers have been read."""
+    """Send a GET, and yield the response with its body still unread."""
     with closing(http.client.HTTPConnection("127.0.0.1", node.port)) as connection:
         connection.sock = node.loop.connect(node.port)
         connection.request("GET", target, headers=dict(headers))
@@ -125,5 +128,5 @@ def chunked(*chunks: bytes) -> bytes:
 
 
 def quote(key: bytes) -> str:
-    """Every byte percent-encoded."""
+    """Percent-encode every byte of ``key``."""
     return "".join(f"%{byte:02X}" for byte in key)

@@ -1,4 +1,4 @@
-"""Generate requests from the OpenAPI document, and check the responses against it."""
+"""Request generation and response validation based on the OpenAPI document."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.waiting import DEADLINE_S
 DOCUMENT = build_openapi_document(ROUTES)
 SCHEMA = schemathesis.openapi.from_dict(DOCUMENT)
 OPERATIONS = {
-    operation.label: operation for operation in (found.ok() for found in SCHEMA.get_all_operations())
+    operation.label: operation for operation in (result.ok() for result in SCHEMA.get_all_operations())
 }
 
 load_all_checks()
@@ -35,10 +35,10 @@ CONFORMANCE = [
     checks.response_schema_conformance,
 ]
 
-# What more than one request is about, so that they meet.
+# Small pools of values, so that different requests hit the same resources.
 _NAMES = ["a", "b", "b%2Fc"]
 _SHARED: dict[str, list[Any]] = {"key": _NAMES, "name": _NAMES, "id": [1, 2, "a"], "lease": [1, 2, 3]}
-# What is awaited needn't come.
+# Bound the waits, because the awaited event may never happen.
 _DURATIONS = {"timeout": "5s", "wait": "20ms", "max_staleness": "10s"}
 _DURATION = re.compile(DURATION_PATTERN)
 
@@ -47,13 +47,13 @@ _DURATION = re.compile(DURATION_PATTERN)
 def pack(context: Any, value: Any) -> bytes:
     try:
         return bytes(msgpack.packb(value))
-    except OverflowError:  # a number that it can't say
+    except OverflowError:  # an integer outside MessagePack's range
         reject()
 
 
 @schemathesis.deserializer("application/msgpack")
 def unpack(context: Any, response: Response) -> Any:
-    """Bytes as text: JSON's schemas know no others."""
+    """Decode MessagePack, converting bytes to text because JSON Schema has no binary type."""
     return _with_text(msgpack.unpackb(response.content))
 
 
@@ -62,41 +62,42 @@ def _with_text(value: Any) -> Any:
         case bytes():
             return value.decode("latin-1")
         case dict():
-            return {name: _with_text(held) for name, held in value.items()}
+            return {name: _with_text(item) for name, item in value.items()}
         case list():
-            return [_with_text(held) for held in value]
+            return [_with_text(item) for item in value]
     return value
 
 
 @st.composite
 def calls(draw: st.DrawFn, label: str, mode: GenerationMode) -> tuple[Case, str]:
-    """A case of an operation, and what it accepts. It is about one of a few things more often than not, and
-    waits for nothing long.
+    """Draw a test case for an operation, and an ``Accept`` header.
+
+    Cases are biased towards a few shared resources, and never wait long.
     """
     case = draw(OPERATIONS[label].as_strategy(mode))
-    for held in (case.path_parameters, case.query):
-        for name in sorted(held.keys() & _SHARED.keys()):
+    for parameters in (case.path_parameters, case.query):
+        for name in sorted(parameters.keys() & _SHARED.keys()):
             if draw(st.booleans()):
-                held[name] = draw(st.sampled_from(_SHARED[name]))
+                parameters[name] = draw(st.sampled_from(_SHARED[name]))
     for name, duration in _DURATIONS.items():
         if _DURATION.fullmatch(str(case.query.get(name, ""))):
             case.query[name] = duration
     if str(case.query.get("min_revision", "0")).strip("0"):
-        # It may never come: only a read that asks nobody may be given little time for it.
+        # The revision may never be reached. A short timeout is only safe for a read that is served locally.
         case.query |= {"timeout": "20ms", "consistency": "stale"}
-    answers = case.operation.definition.raw["responses"].values()
-    offered = {name for answer in answers for name in answer.get("content", {})}
-    return case, draw(st.sampled_from(["*/*", *sorted(offered)]))
+    responses = case.operation.definition.raw["responses"].values()
+    media_types = {name for response in responses for name in response.get("content", {})}
+    return case, draw(st.sampled_from(["*/*", *sorted(media_types)]))
 
 
 def has_parts(label: str) -> bool:
-    """Whether there is anything of a request to the operation that could be wrong."""
+    """Return whether the operation has parameters or a body, so that a request can be invalid."""
     raw = OPERATIONS[label].definition.raw
     return "parameters" in raw or "requestBody" in raw
 
 
 class Caller:
-    """Calls one node, and judges its answers by the document."""
+    """A client for one node that validates every response against the OpenAPI document."""
 
     def __init__(self, url: str, token: str) -> None:
         self._url = url
@@ -119,7 +120,7 @@ class Caller:
         accept: str = "*/*",
         events: int = 1,
     ) -> Response:
-        """A call that succeeds."""
+        """Call an operation, and assert that it succeeds."""
         media_type = "application/octet-stream" if isinstance(body, bytes) else "application/json"
         case = OPERATIONS[label].Case(
             path_parameters=path, query=query, body=body, media_type=None if body is NOT_SET else media_type
@@ -129,21 +130,21 @@ class Caller:
         return response
 
     def call(self, case: Case, accept: str = "*/*", events: int = 1) -> Response:
-        """The answer, of a stream its first events. Raises what is wrong with it."""
+        """Send ``case``, then validate and return the response. Streams are cut after ``events`` events."""
         request = case.as_transport_kwargs(self._url, {"Accept": accept, **self._headers})
         with self._session.request(**request, stream=True, timeout=DEADLINE_S) as reply:
-            kind = reply.headers.get("Content-Type", "").partition(";")[0]
-            if kind in (SSE, NDJSON) and reply.request.method != "HEAD":
-                reply._content = _beginning(reply, b"\n\n" if kind == SSE else b"\n", events)
+            media_type = reply.headers.get("Content-Type", "").partition(";")[0]
+            if media_type in (SSE, NDJSON) and reply.request.method != "HEAD":
+                reply._content = _beginning(reply, b"\n\n" if media_type == SSE else b"\n", events)
             response = Response.from_requests(reply, verify=False)
         case.validate_response(response, checks=CONFORMANCE)
         return response
 
 
-def _beginning(reply: requests.Response, between: bytes, events: int) -> bytes:
+def _beginning(reply: requests.Response, separator: bytes, events: int) -> bytes:
     content = b""
-    for piece in reply.iter_content(None):
-        content += piece
-        if content.count(between) >= events:
+    for chunk in reply.iter_content(None):
+        content += chunk
+        if content.count(separator) >= events:
             break
-    return between.join(content.split(between)[:events]) + between
+    return separator.join(content.split(separator)[:events]) + separator

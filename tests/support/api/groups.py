@@ -1,4 +1,4 @@
-"""Two groups of one node each, which reach each other over HTTP, on a ``MemoryLoop`` or a ``LoopThread``."""
+"""Two single-node groups that communicate over HTTP, on a ``MemoryLoop`` or a ``LoopThread``."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from tests.support.loop_thread import LoopThread
 from tests.support.virtual_time import MemoryLoop
 
 JSON = [("Content-Type", "application/json")]
-KEY = "k"  # of the shard that moves
+KEY = "k"  # a key in the shard that moves
 SHARD = shard_of_key(KEY.encode())
 
 
 @dataclass
 class Sent:
-    """A request whose reply hasn't been read yet."""
+    """A request whose response hasn't been read yet."""
 
     connection: Connection
     method: str
@@ -35,9 +35,10 @@ class Sent:
 
 
 class Groups:
-    """``home`` is the group g1, and ``other`` is g2. Requests are sent with ``headers``.
+    """Two groups: ``home`` is g1, and ``other`` is g2. Requests are sent with ``headers``.
 
-    ``audit_logs`` and ``archives`` are directories. Unless ``is_joined``, both are clusters of their own.
+    ``audit_logs`` and ``archives`` are directories. If ``is_joined`` is false, the two stay separate
+    clusters.
     """
 
     def __init__(
@@ -55,8 +56,8 @@ class Groups:
         self.headers = [] if root_token is None else [("Authorization", f"Bearer {root_token}")]
         self.home, self.other = (self._node(name, root_token) for name in ("0" * 16, "1" * 16))
         if is_joined:
-            added = self.ask(self.home, "POST", "/v1/groups", {"name": "g2", "urls": [self.other.url]})
-            assert added.status == 200, added
+            response = self.ask(self.home, "POST", "/v1/groups", {"name": "g2", "urls": [self.other.url]})
+            assert response.status == 200, response
             self.settle()
 
     def _node(self, cluster_id: str, root_token: str | None) -> RestNode:
@@ -103,13 +104,13 @@ class Groups:
         return self.send(node, method, path, body).reply()
 
     def as_forwarded(self) -> list[tuple[str, str]]:
-        """The headers with which ``home`` forwards a request to ``other``, without any proof."""
+        """Return the headers that ``home`` adds when forwarding to ``other``, without any proof."""
         sender, receiver = (str(node.service.database.sharding.identity) for node in (self.home, self.other))
         return [("Raftkv-Forwarded", "10.0.0.7"), ("Raftkv-Sender", sender), ("Raftkv-Receiver", receiver)]
 
     def close(self) -> None:
         for node in (self.home, self.other):
-            others = node.service.other_groups
-            assert others is not None
-            self._loop.run(others.close())
+            transport = node.service.other_groups
+            assert transport is not None
+            self._loop.run(transport.close())
             node.close()

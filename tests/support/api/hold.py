@@ -1,4 +1,4 @@
-"""Stop a node in the middle of a request, so that a plain test can make something happen at that point."""
+"""A way to pause a node in the middle of a request, so that a synchronous test can act at that point."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from tests.support.api.node import RestNode
 
 
 class Hold:
-    """The next call of the async method ``name`` of ``target`` waits until the ``with`` block ends.
+    """Pauses the next call to the async method ``name`` of ``target`` until the ``with`` block exits.
 
-    It waits before it has any effect, or with ``when_done``, before it returns its result.
+    The call pauses before it has any effect or, with ``when_done``, just before it returns.
     """
 
     def __init__(self, node: RestNode, target: object, name: str, *, when_done: bool = False) -> None:
@@ -20,14 +20,14 @@ class Hold:
         self._released = asyncio.Event()
         original = getattr(target, name)
 
-        async def held(*arguments: Any, **options: Any) -> Any:
+        async def paused_method(*arguments: Any, **options: Any) -> Any:
             delattr(target, name)
             result = await original(*arguments, **options) if when_done else None
             self._is_reached = True
             await self._released.wait()
             return result if when_done else await original(*arguments, **options)
 
-        setattr(target, name, held)
+        setattr(target, name, paused_method)
 
     def __enter__(self) -> Hold:
         return self
@@ -36,5 +36,5 @@ class Hold:
         self._node.loop.call(self._released.set)
 
     def wait(self) -> None:
-        """Wait until the call is being held."""
+        """Wait until the call is paused."""
         self._node.wait(lambda: self._is_reached)

@@ -11,7 +11,7 @@ from tests.support.api.node import FakeService
 
 @dataclass
 class Behind(FakeService):
-    """Applies the commands in ``missed`` at the first barrier or proposal."""
+    """A service that applies the commands in ``missed`` only at the next read barrier or proposal."""
 
     missed: list[bytes] = field(default_factory=list)
 

@@ -1,4 +1,4 @@
-"""Uses the routes of one queue as a script with curl does."""
+"""A client that calls one queue's REST routes directly, as a curl script would."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.virtual_time import advance
 
 @dataclass(frozen=True)
 class Curl:
-    """A ``route`` is a method and what follows the queue's path, such as ``POST /take?wait=1s``."""
+    """A queue client. A ``route`` is a method and a path relative to the queue: ``POST /take?wait=1s``."""
 
     node: RestNode
     name: str = "k"
@@ -24,10 +24,12 @@ class Curl:
         return replace(self, headers=(*self.headers, ("Idempotency-Key", idempotency_key)))
 
     def send(self, route: str, **body: Any) -> Sent:
-        """Send a request on a new connection. Its path may also be a whole one."""
+        """Send a request on a new connection. A path that starts with ``/v1/`` is absolute."""
         method, _, path = route.partition(" ")
         target = path if path.startswith("/v1/") else f"/v1/queues/{self.name}{path}"
-        data = json.dumps({name.rstrip("_"): each for name, each in body.items()}).encode() if body else None
+        data = (
+            json.dumps({name.rstrip("_"): value for name, value in body.items()}).encode() if body else None
+        )
         connection = Connection(self.node)
         connection.send(request_bytes(method, target, [*JSON, *self.headers], data))
         return Sent(connection, method)
@@ -36,27 +38,27 @@ class Curl:
         return self.send(route, **body).reply()
 
     def do(self, route: str, **body: Any) -> Any:
-        """Return the document of a request that must succeed."""
+        """Send a request, assert that it succeeds, and return the JSON response."""
         reply = self.ask(route, **body)
         assert reply.status in (200, 201), reply
         return reply.json
 
     def refusal(self, route: str, **body: Any) -> str | None:
-        """Return the code of the error, or None if the request succeeds."""
+        """Send a request, and return its error code, or None if it succeeds."""
         code: str | None = self.ask(route, **body).json.get("code")
         return code
 
     def put(self, *ids: str, **fields: Any) -> None:
-        self.do("POST /jobs", jobs=[{"id": each, "value": "v"} | fields for each in ids])
+        self.do("POST /jobs", jobs=[{"id": job_id, "value": "v"} | fields for job_id in ids])
 
     def take(self, **fields: Any) -> Any:
         return self.do("POST /take", **({} if "lease" in fields else {"ttl": "1h"}), **fields)["job"]
 
     def waiter(self, wait: str = "1h") -> Sent:
-        """Send a request for a job, and let it begin to wait."""
-        sent = self.send(f"POST /take?wait={wait}", ttl="1h")
+        """Start a long poll for a job, and give the server time to begin waiting."""
+        request = self.send(f"POST /take?wait={wait}", ttl="1h")
         self.node.run(advance(10))
-        return sent
+        return request
 
     def work_off(self) -> list[str]:
         """Take and acknowledge all jobs that are due, and return their ids."""
@@ -67,6 +69,6 @@ class Curl:
         return ids
 
     def counts(self) -> dict[str, int]:
-        """Return the number of jobs in each state that has some."""
+        """Return the number of jobs by state, omitting empty states."""
         stats = self.do("GET")
         return {state: stats[state] for state in ("waiting", "delayed", "running", "dead") if stats[state]}

@@ -1,4 +1,4 @@
-"""Strategies for the parts of random requests, and what the response to any request must satisfy."""
+"""Hypothesis strategies for random requests, and the invariants that every response must satisfy."""
 
 from __future__ import annotations
 

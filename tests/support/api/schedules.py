@@ -1,4 +1,4 @@
-"""The keys of a schedule, as its scheduler leaves them."""
+"""Test data in the format in which a scheduler stores a schedule."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ LONG_AGO = "2001-01-01T00:00:00+00:00"
 
 
 def schedule_keys(name: str, *statuses: str) -> dict[str, bytes]:
-    """Returns a schedule that is late, and has a run for each status."""
+    """Return the keys and values of an overdue schedule with one run per status."""
     state = {"cron": "0 0 1 1 *", "timezone": "UTC", "last": 1, "runs": len(statuses)}
     documents = {"state": state | {"next": {"after": 1, "due": LONG_AGO}}}
     for number, status in enumerate(statuses, 1):
@@ -18,4 +18,6 @@ def schedule_keys(name: str, *statuses: str) -> dict[str, bytes]:
             "process": "p",
             "status": status,
         }
-    return {f"schedules/{{{name}}}/{key}": json.dumps(each).encode() for key, each in documents.items()}
+    return {
+        f"schedules/{{{name}}}/{key}": json.dumps(document).encode() for key, document in documents.items()
+    }

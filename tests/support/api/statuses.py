@@ -1,4 +1,4 @@
-"""Status reports for a ``FakeService``, and the metrics that follow from them."""
+"""Status reports for a ``FakeService``, and the warnings and metrics derived from them."""
 
 from __future__ import annotations
 
@@ -70,13 +70,13 @@ _HEALTHY: HealthIndicators = {
 
 
 def warnings_with(fields: dict[str, Any]) -> dict[str, str]:
-    """The warnings of a node that is healthy, except for what ``fields`` of its status say."""
+    """Return the warnings for a healthy node's status, overridden with ``fields``."""
     status = cast(HealthIndicators, _HEALTHY | fields)
     return build_bootstrap_warnings(status["node"], fields.get("waiting_for", {})) | collect_warnings(status)
 
 
 def scraped(node: RestNode, client: Connection, **status: Any) -> dict[tuple[str, ...], float]:
-    """Values by the name of the sample and the values of its labels, these in the order of their names."""
+    """Scrape a leader's metrics. Each key is a sample name followed by label values, sorted by label name."""
     node.service.status_report = LEADER_STATUS | status
     reply = client.request("GET", "/metrics")
     assert reply.status == 200

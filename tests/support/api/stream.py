@@ -1,4 +1,4 @@
-"""Read a watch from a blocking socket, event by event."""
+"""A blocking client that reads a watch event by event."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.virtual_time import MemoryLoop
 
 
 class Stream:
-    """One watch, as its bytes come; each chunk of the answer is what the server wrote at once."""
+    """A raw watch stream. Each HTTP chunk corresponds to one write by the server."""
 
     def __init__(self, node: RestNode, query: str = "", headers: Headers = ()) -> None:
         self._socket = node.loop.connect(node.port)
@@ -25,7 +25,7 @@ class Stream:
             self.headers[name.lower()] = value
 
     def chunk(self) -> bytes:
-        """What the server wrote next, in one piece; b"" at the end."""
+        """Read the next chunk. Return b"" at the end of the stream."""
         size = int(self._file.readline(), 16)
         data = self._file.read(size)
         assert self._file.read(2) == b"\r\n"
@@ -35,7 +35,7 @@ class Stream:
         return [parse(text) for text in self.chunk().decode().split("\n\n")[:-1]]
 
     def event(self) -> dict[str, Any]:
-        """The next one, which came alone."""
+        """Read the next event, which must be the only one in its chunk."""
         (event,) = self.events()
         return event
 

@@ -1,4 +1,4 @@
-"""A blocking TLS connection that can end its own direction, as ``ssl.SSLSocket`` can't."""
+"""A blocking TLS connection that supports half-close, unlike ``ssl.SSLSocket``."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from contextlib import suppress
 
 
 class TlsSocket(io.RawIOBase):
-    """Has the methods of a socket that tests use."""
+    """A TLS wrapper with the subset of socket methods that tests use."""
 
-    def __init__(self, below: socket.socket, context: ssl.SSLContext, host: str = "127.0.0.1") -> None:
-        self._below = below
+    def __init__(self, raw_socket: socket.socket, context: ssl.SSLContext, host: str = "127.0.0.1") -> None:
+        self._below = raw_socket
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self.tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
@@ -43,7 +43,7 @@ class TlsSocket(io.RawIOBase):
         self._flush()
 
     def shutdown(self, how: int) -> None:
-        """Send nothing more."""
+        """Close the sending side of the connection."""
         with suppress(ssl.SSLError):
             self.tls.unwrap()
         self._flush()

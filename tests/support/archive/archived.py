@@ -1,4 +1,4 @@
-"""A state machine with an archive in a real file, without a node around them."""
+"""A state machine with a file-backed archive, for tests that don't need a node."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ NEVER = float("inf")
 
 
 class SameThread:
-    """Other tasks run before and after each call, as with a real thread."""
+    """An executor that runs calls inline, then yields so that other tasks run, as with a real thread."""
 
     async def run(self, call: Callable[[], Any]) -> Any:
         result = call()
@@ -45,7 +45,7 @@ class Archived(Driven):
         max_bytes: int = 1 << 30,
         thread: ArchiveThreadExecutor | None = None,
     ) -> None:
-        """The prefix ``busy/`` gives way."""
+        """Open an archive at ``path`` that evicts the history of the prefix ``busy/`` first."""
         super().__init__()
         self.machine = machine or self.machine
         self.store = self.machine.store
@@ -64,7 +64,7 @@ class Archived(Driven):
         )
 
     def run(self, *commands: Command) -> int:
-        """One a second. Returns the revision."""
+        """Apply the commands one second apart, and return the resulting revision."""
         for command in commands:
             self.wall_ms += 1000
             self.time_ms += 1000
@@ -85,33 +85,35 @@ class Archived(Driven):
         }
 
     async def watched(self, after: int, start: bytes = b"\x01", end: bytes | None = None) -> list[Change]:
-        found = []
+        all_changes = []
         more = True
         with Watch(self.hub, start, end, after, self.archive) as watch:
             while more:
                 await watch.prefetch_from_archive()
                 changes, more = watch.pull_changes()
-                found += changes
-        return found
+                all_changes += changes
+        return all_changes
 
 
 def fetching(node: Archived, *others: Archived | None) -> asyncio.Task[None]:
-    """None stands for a member that is down."""
+    """Start a task that backfills ``node`` from ``others``, in which None is a member that is down."""
 
-    async def ask(number: NodeId, question: bytes) -> bytes:
-        other = others[int(number)]
+    async def send_request(peer_id: NodeId, request: bytes) -> bytes:
+        other = others[int(peer_id)]
         if (
             other is None
-            or (answer := await backfill.handle_backfill_request(other.archive, question)) is None
+            or (response := await backfill.handle_backfill_request(other.archive, request)) is None
         ):
             raise OSError("no answer")
-        return answer
+        return response
 
-    names = [NodeId(str(each)) for each in range(len(others))]
+    names = [NodeId(str(index)) for index in range(len(others))]
 
-    def reports() -> dict[NodeId, PeerArchiveReport]:
+    def get_reports() -> dict[NodeId, PeerArchiveReport]:
         return {
-            name: each.archive.build_peer_report() for name, each in zip(names, others, strict=True) if each
+            name: peer.archive.build_peer_report() for name, peer in zip(names, others, strict=True) if peer
         }
 
-    return asyncio.create_task(backfill.run_backfill_loop(node.archive, lambda: names, ask, reports))
+    return asyncio.create_task(
+        backfill.run_backfill_loop(node.archive, lambda: names, send_request, get_reports)
+    )

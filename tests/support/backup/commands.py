@@ -1,4 +1,4 @@
-"""Runs the commands for backups in this process."""
+"""Helpers that run the backup and restore commands in the test process."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.waiting import DEADLINE_S
 
 
 def run(*arguments: object) -> Result:
-    """Run a command. Its timeout is so long that a busy machine doesn't matter."""
+    """Run a command with a timeout that is long enough for a busy machine."""
     return CliRunner().invoke(main, list(map(str, arguments)), env={"RAFTKV_TIMEOUT": f"{DEADLINE_S}s"})
 
 
@@ -23,5 +23,5 @@ def backup(path: Path, *arguments: str, endpoints: str) -> Result:
 def restore(
     file: Path, data_dir: Path, *arguments: object, node: str = "n1", cluster: str = CLUSTER
 ) -> Result:
-    named = ("--data-dir", data_dir, "--id", node, "--cluster", cluster)
-    return run("restore", file, *named, *arguments)
+    node_options = ("--data-dir", data_dir, "--id", node, "--cluster", cluster)
+    return run("restore", file, *node_options, *arguments)

@@ -1,4 +1,4 @@
-"""Backup files for tests, and what a node that was restored from one starts with."""
+"""Helpers that build backup files and load the startup state of a restored node."""
 
 from __future__ import annotations
 
@@ -38,34 +38,34 @@ def sample(keys: int = KEYS) -> KvMachine:
 
 
 def tar_file(directory: Path, **parts: bytes) -> Path:
-    """Write a backup file with these parts, by the names of their groups."""
+    """Write a tar backup file that contains ``parts``, which are keyed by group name."""
     path = directory / "packed.snap"
-    with tarfile.open(path, "w") as packed:
+    with tarfile.open(path, "w") as tar:
         for name, content in parts.items():
             (directory / name).write_bytes(content)
-            packed.add(directory / name, f"groups/{name}.snap")
+            tar.add(directory / name, f"groups/{name}.snap")
     return path
 
 
 def started(directory: Path, node: str = "n1") -> startup.StartupState:
-    """What a server would start with, if this were its cluster's only initial member; the log is closed."""
-    nowhere = Address("127.0.0.1", 1)
+    """Load the startup state of ``node`` as its cluster's only initial member, and close the WAL."""
+    unused_address = Address("127.0.0.1", 1)
     files = OsFileSystem()
-    config = Config(NodeId(node), directory, nowhere, nowhere, {NodeId(node): nowhere})
+    config = Config(NodeId(node), directory, unused_address, unused_address, {NodeId(node): unused_address})
     loop = MemoryLoop()
     try:
         identity = loop.run(joining.join_or_bootstrap(config, files, open_http_discovery(config)))
     finally:
         loop.finish()
-    begin = startup.load_startup_state(config, files, identity)
-    begin.wal.close()
-    return begin
+    state = startup.load_startup_state(config, files, identity)
+    state.wal.close()
+    return state
 
 
-def failing_with(number: int) -> Callable[..., NoReturn]:
-    """A system call that always fails with this ``errno``, as on a file system that lacks it."""
+def failing_with(error_number: int) -> Callable[..., NoReturn]:
+    """Return a fake system call that always fails with this ``errno``, as if it were unsupported."""
 
     def call(*_: object, **__: object) -> NoReturn:
-        raise OSError(number, os.strerror(number))
+        raise OSError(error_number, os.strerror(error_number))
 
     return call

@@ -1,4 +1,4 @@
-"""Runs the commands for backups as processes, for clusters of real nodes."""
+"""Helpers that run the backup and restore commands as subprocesses, for clusters of real nodes."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ async def raftkv(*arguments: object) -> dict[str, Any]:
     )
     out, err = await process.communicate()
     assert process.returncode == 0, err.decode()
-    done: dict[str, Any] = json.loads(out)
-    return done
+    document: dict[str, Any] = json.loads(out)
+    return document
 
 
 async def backup(cluster: Cluster, path: Path) -> dict[str, Any]:
@@ -30,5 +30,5 @@ async def backup(cluster: Cluster, path: Path) -> dict[str, Any]:
 
 
 async def restore(path: Path, node: Node, *options: object) -> dict[str, Any]:
-    named = ("--data-dir", node.data_dir, "--id", node.name, "--cluster", node.cluster)
-    return await raftkv("restore", path, *named, *options)
+    node_options = ("--data-dir", node.data_dir, "--id", node.name, "--cluster", node.cluster)
+    return await raftkv("restore", path, *node_options, *options)

@@ -1,4 +1,4 @@
-"""Clusters in memory that have a log and a clock, their copiers, and a bucket."""
+"""An in-memory environment for continuous backup tests: fake clusters, their copiers, and a bucket."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ HOME_ID = "1" * 16
 
 
 class Cluster(KvMachine):
-    """A state machine that keeps what it applies in a log (``copier.ClusterSource``)."""
+    """A state machine that logs the batches it applies. Implements ``copier.ClusterSource``."""
 
     def __init__(self, world: World, cluster_id: str) -> None:
         super().__init__()
         self.id = cluster_id
         self.log = Log()
         self.term = Term(1)
-        self.skew_ms = 0  # of its clock
+        self.skew_ms = 0  # wall clock skew
         self.wall_clock = lambda: world.now_ms + self.skew_ms
         self._world = world
         self._append(EntryKind.NOOP, 0, b"")
@@ -90,7 +90,7 @@ class World:
     def copier(
         self, cluster: Cluster | None = None, every_s: float = 1e9, *, copies: bool = True
     ) -> ClusterCopier:
-        """``copies``: it has copied what there is."""
+        """Create a copier. If ``copies`` is true, run it until it has caught up."""
         cluster = cluster or self.home
         copier = ClusterCopier(
             self.bucket,
@@ -105,21 +105,23 @@ class World:
         return copier
 
     def write(self, value: int, after_ms: int = 100) -> int:
-        """Set the key ``k``. Returns when."""
+        """Advance the clock, set the key ``k``, and return the time of the write in milliseconds."""
         self.now_ms += after_ms
         self.home.execute(encode_put(b"k", b"%d" % value))
         return self.now_ms - 1
 
     def restored(self, moment_ms: int | None) -> dict[str, KvMachine]:
-        """By the names of the groups."""
-        moment = None if moment_ms is None else datetime.fromtimestamp(0, UTC) + timedelta(0, 0, 0, moment_ms)
-        found = {}
-        with open_backup_at(self.bucket, moment, None) as (file, _):
+        """Restore to a point in time, and return the state machines by group name."""
+        target_time = (
+            None if moment_ms is None else datetime.fromtimestamp(0, UTC) + timedelta(0, 0, 0, moment_ms)
+        )
+        machines = {}
+        with open_backup_at(self.bucket, target_time, None) as (file, _):
             for part in iter_backup_parts(Path("backup"), file):
-                restore = KvMachine().create_restorer()
-                check_backup(part.display_path, part.open(), restore.feed)
-                found[part.group] = restore.finish()
-        return found
+                restorer = KvMachine().create_restorer()
+                check_backup(part.display_path, part.open(), restorer.feed)
+                machines[part.group] = restorer.finish()
+        return machines
 
     def value_at(self, moment_ms: int | None) -> int | None:
         item = self.restored(moment_ms)[""].store.get(b"k")
@@ -127,9 +129,9 @@ class World:
 
 
 def copy(*copiers: ClusterCopier) -> None:
-    """All that is new, and the snapshots that are due."""
+    """Copy all new entries, and take any snapshots that are due."""
     for copier in copiers:
-        for _ in range(2):  # the second step notices the end of a snapshot
+        for _ in range(2):  # the second pass detects that a snapshot has finished
             while copier.copy_new_entries():
                 pass
             block_until(lambda: not copier.is_taking_snapshot)  # noqa: B023
@@ -147,7 +149,7 @@ def advised_ms(message: str) -> int:
 
 
 def written(world: World, count: int, *, apart_ms: int = 1000, every_s: float = 1e9) -> list[int]:
-    """When each of the values from 0 on was written. Each has its own segment."""
+    """Write the values ``range(count)``, one per segment, and return the time of each write."""
     copier = world.copier(every_s=every_s)
     times = []
     for value in range(count):

@@ -1,4 +1,4 @@
-"""The context of every command and subcommand."""
+"""Click contexts for every command and subcommand."""
 
 from __future__ import annotations
 

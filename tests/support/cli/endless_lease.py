@@ -1,6 +1,6 @@
-"""``raftkv``, for a lease with ``--ttl 1h``, which no load can make it lose.
+"""A ``raftkv`` entry point for use with ``--ttl 1h``, so that machine load can't expire the lease.
 
-As with a short TTL, a revocation is noticed soon, and a command that ignores SIGTERM is killed soon.
+It still detects a revocation, and kills a command that ignores SIGTERM, as quickly as with a short TTL.
 """
 
 from unittest.mock import patch

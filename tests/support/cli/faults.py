@@ -1,4 +1,4 @@
-"""The real REST server behind a relay, which records the requests and injects faults. For both tiers."""
+"""The real REST server behind a relay that records requests and injects faults, for both test tiers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 
 from tests.support.api.node import RestNode
 
-# Unlike a free port, these can't be given to another test in the meantime.
+# Unlike an ephemeral port, these can't be assigned to another test in the meantime.
 DEAD_URL = "http://127.0.0.1:1"
 OTHER_DEAD_URL = "http://127.0.0.1:2"
 
@@ -28,23 +28,23 @@ node's service raises."""
 
 
 def page(status: int, body: bytes, *, missing_bytes: int = 0) -> bytes:
-    """A response of another server, such as a proxy."""
+    """Build a raw response from a server that isn't a node, such as a proxy."""
     head = f"HTTP/1.1 {status} -\r\nConnection: close\r\nContent-Length: {len(body) + missing_bytes}\r\n\r\n"
     return head.encode() + body
 
 
 def answer(document: object) -> bytes:
-    """A node's successful response."""
+    """Build a raw successful response from a node."""
     return page(200, json.dumps(document).encode()).replace(b"\r\n", b"\r\nRaftkv-Cluster:\r\n", 1)
 
 
 class FaultyNode:
-    """A node at ``url``, whose responses end: it can't serve watches.
+    """A node behind a fault-injecting relay at ``url``. Responses are buffered, so watches don't work.
 
     Attributes:
         requests: The requests so far, such as ``PUT /v1/kv/a?timeout=1s``.
-        bodies: Their bodies, unless they are empty.
-        passes_reads: Whether GET requests are neither recorded, nor get the relay's fault.
+        bodies: The non-empty request bodies.
+        passes_reads: Whether GET requests bypass both the recording and the relay's fault.
     """
 
     def __init__(self, node: RestNode, fault: Fault = None) -> None:
@@ -88,7 +88,7 @@ class FaultyNode:
                     writer.write(response[:-1] if self.fault == HALF else response)
 
     async def _response(self, head: bytes, body: bytes) -> bytes:
-        """The node's response, which says that the connection ends."""
+        """Forward a request to the node with ``Connection: close``, and return the response."""
         head = re.sub(rb"(?i)\r\nconnection:[^\r]*", b"", head)
         reader, writer = await asyncio.open_connection("127.0.0.1", self.node.port)
         with closing(writer):

@@ -1,4 +1,4 @@
-"""Other clients that hold a lock or lead an election, and those that wait for them."""
+"""Helpers that simulate and list the holders and waiters of locks and elections."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ WEB = LockId(SERVICE, b"web")
 
 
 async def hold(node: RestNode, lock: LockId, value: bytes = b"") -> int:
-    """Let another client acquire ``lock``. Returns its lease."""
+    """Acquire ``lock`` as another client, and return the lease ID."""
     request = AcquireRequest(value, ttl_ms=10**6)
     return (await node.service.database.locks.acquire(lock, request, wait_ms=0, timeout_ms=1000)).lease
 
 
 def leases_in(node: RestNode, lock: LockId) -> list[int]:
-    """The leases that hold ``lock`` or wait for it, in order."""
+    """Return the leases that hold ``lock`` or wait for it, in queue order."""
     return [entry.lease for entry in list(LockQueue(node.store, lock))]

@@ -1,4 +1,4 @@
-"""Runs commands in virtual time, without threads, sockets or processes.
+"""Patches that run CLI commands in virtual time, without threads, sockets or processes.
 
 The blocking client runs the same coroutines as ``AsyncClient``. Here they run on the test's event loop, which
 also serves the nodes. Tasks of that loop make progress whenever a command waits.
@@ -33,14 +33,16 @@ class _Runtime(EventLoopRuntime):
     is_rejecting_calls = False
 
     def ensure_task_started(self, task: object) -> None:
-        """A task of an event loop has started already."""
+        """Do nothing, because the event loop starts its tasks automatically."""
 
 
 def block_on(loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:
-    """Let ``Client``, ``time.sleep`` and ``time.monotonic`` use ``loop``. Threads of commands run at once."""
+    """Make ``Client``, ``time.sleep`` and ``time.monotonic`` use ``loop``. CLI threads run inline."""
 
     def create_runner(runner: Any) -> None:
-        runner.runtime, runner.transport, runner.run = _Runtime(), PerLoopTransport(), loop.run
+        runner.runtime = _Runtime()
+        runner.transport = PerLoopTransport()
+        runner.run = loop.run
 
     patch.setattr(CoroutineRunner, "__init__", create_runner)
     patch.setattr(CoroutineRunner, "close", lambda runner: loop.run(runner.transport.close()))
@@ -54,18 +56,18 @@ def block_on(loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:
 
 
 def schedule_on(loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:
-    """Let ``Client.schedule`` call its function outside of ``loop``, where that can block."""
+    """Make ``Client.schedule`` call its function outside ``loop``, so that the function can block."""
 
     def schedule(
         client: Client, name: str, cron: str, function: Callable[[Run], None], **options: Any
     ) -> None:
         calls: list[tuple[Run, asyncio.Future[None]]] = []
 
-        async def hand_over(run: Run) -> None:
+        async def enqueue_run(run: Run) -> None:
             calls.append((run, returned := loop.create_future()))
             await returned
 
-        task = loop.create_task(AsyncClient.schedule(client._inner, name, cron, hand_over, **options))
+        task = loop.create_task(AsyncClient.schedule(client._inner, name, cron, enqueue_run, **options))
         while loop.run_until(lambda: calls or task.done()) or calls:
             run, returned = calls.pop()
             try:
@@ -82,10 +84,10 @@ def schedule_on(loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:
 
 @dataclass
 class FakeGroup:
-    """Stands in for the processes of a COMMAND, and for their watchdog.
+    """A fake of a COMMAND's process group and its watchdog.
 
-    The first process is a task, whose result is the exit code. It dies of SIGTERM unless it ``ignores`` that.
-    If the group ``has_worker``, another process lives on until it gets a SIGKILL.
+    The group leader is a task whose result is the exit code. SIGTERM kills it unless ``ignores`` is set. With
+    ``has_worker``, a second process stays alive until it receives SIGKILL.
     """
 
     command: tuple[str, ...]
@@ -96,7 +98,8 @@ class FakeGroup:
     ignores: bool
     has_worker: bool
     stdin: bytes | None
-    signals: list[tuple[str, str, float]] = field(default_factory=list)  # to whom, which, and after how long
+    # (target, signal, elapsed seconds)
+    signals: list[tuple[str, str, float]] = field(default_factory=list)
     began_s: float = field(default_factory=lambda: time.monotonic())  # noqa: PLW0108 - it is patched later
     stopped_at_s: float | None = None
     killed_by: int = 0
@@ -113,11 +116,11 @@ class FakeGroup:
         return self.start_error
 
     def poll(self) -> int | None:
-        left_s = self.until_s - time.monotonic()
-        if left_s <= self.ttl_s * SIGTERM_TTL_FRACTION and not self.is_lost:
+        remaining_s = self.until_s - time.monotonic()
+        if remaining_s <= self.ttl_s * SIGTERM_TTL_FRACTION and not self.is_lost:
             self.is_lost = True
             self.signal_group_leader(signal.SIGTERM)
-        if left_s <= self.ttl_s * SIGKILL_TTL_FRACTION:
+        if remaining_s <= self.ttl_s * SIGKILL_TTL_FRACTION:
             self.signal_all(signal.SIGKILL)
         if self.killed_by:
             return 128 + self.killed_by
@@ -126,12 +129,13 @@ class FakeGroup:
     def has_exited(self) -> bool:
         return self.poll() is not None and not self.has_worker
 
-    def signal_group_leader(self, number: int, whom: str = "first") -> None:
+    def signal_group_leader(self, number: int, target: str = "first") -> None:
         is_alive = not (self.killed_by or self.work.done())
         if number != signal.SIGCONT and (is_alive or self.has_worker):
-            self.signals.append((whom, signal.Signals(number).name, round(time.monotonic() - self.began_s)))
+            self.signals.append((target, signal.Signals(number).name, round(time.monotonic() - self.began_s)))
         if is_alive and (number == signal.SIGKILL or (number == signal.SIGTERM and not self.ignores)):
-            self.killed_by, self.stopped_at_s = number, time.monotonic()
+            self.killed_by = number
+            self.stopped_at_s = time.monotonic()
             self.work.cancel()
 
     def signal_all(self, number: int) -> None:
@@ -140,7 +144,7 @@ class FakeGroup:
 
 
 class FakeChildren(list[FakeGroup]):
-    """The commands that were started. Whatever their arguments are, they run ``program``."""
+    """The process groups spawned so far. Each runs ``program``, regardless of its arguments."""
 
     def __init__(self, loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:
         self.program: Callable[[], Awaitable[int | None]] = lambda: advance(0)
@@ -152,7 +156,7 @@ class FakeChildren(list[FakeGroup]):
         patch.setattr(signal, "getsignal", lambda number: self._handlers.get(number, signal.SIG_DFL))
 
     def signal_raftkv(self, number: int = signal.SIGTERM) -> None:
-        """Call the handler that ``raftkv`` has for this signal now."""
+        """Call the handler that ``raftkv`` currently has installed for the signal."""
         self._handlers[number](number, None)
 
     @contextmanager
@@ -164,11 +168,12 @@ class FakeChildren(list[FakeGroup]):
         lease: tuple[float, float] | None,
         stdin: IO[bytes] | None,
     ) -> Iterator[FakeGroup]:
-        work, (ttl_s, until_s) = self._loop.create_task(self.program()), lease or (0, inf)
-        given = stdin and stdin.read()
+        work = self._loop.create_task(self.program())
+        ttl_s, until_s = lease or (0, inf)
+        stdin_data = stdin and stdin.read()
         self.append(
             FakeGroup(
-                command, variables, work, ttl_s, until_s, self.ignores_sigterm, self.have_workers, given
+                command, variables, work, ttl_s, until_s, self.ignores_sigterm, self.have_workers, stdin_data
             )
         )
         yield self[-1]

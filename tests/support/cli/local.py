@@ -1,6 +1,6 @@
-"""Runs ``raftkv local`` with real nodes. As a program, this is ``raftkv`` with other time limits.
+"""Helpers that run ``raftkv local`` with real nodes. As a program, this is ``raftkv`` with test timeouts.
 
-``START_TIMEOUT_S`` in the environment is how long it waits for a leader. ``NODE_SCRIPT`` is shell code that
+The environment variable ``START_S`` sets how long it waits for a leader. ``NODE_SCRIPT`` is shell code that
 runs before each node, in the same process: ``$*`` is the node's command.
 """
 
@@ -23,7 +23,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 class Local:
-    """A running ``raftkv local``; ``first`` is its first port."""
+    """A running ``raftkv local`` process, whose ports start at ``first``."""
 
     def __init__(self, process: subprocess.Popen[str], first: int) -> None:
         self.process = process
@@ -42,8 +42,8 @@ class Local:
         raise AssertionError(f"it ended: {self.finish()}")
 
     def pids(self, introduction: str) -> dict[str, int]:
-        found = re.findall(r"^(n\d)\s+\w+\s+\S+\s+\d+\s+(\d+)", introduction, re.MULTILINE)
-        return {name: int(pid) for name, pid in found}
+        rows = re.findall(r"^(n\d)\s+\w+\s+\S+\s+\d+\s+(\d+)", introduction, re.MULTILINE)
+        return {name: int(pid) for name, pid in rows}
 
     def finish(self) -> tuple[int, str]:
         stderr = self.stderr.read()
@@ -52,10 +52,10 @@ class Local:
 
 @contextmanager
 def running(directory: Path, *arguments: str, **environment: str) -> Iterator[Local]:
-    # A second group begins ten ports after the first one.
-    first = launcher.reserve_ports(13 if "--groups" in arguments else 3)[0]
+    # The second group's ports start ten above the first group's.
+    first_port = launcher.reserve_ports(13 if "--groups" in arguments else 3)[0]
     with subprocess.Popen(
-        [sys.executable, "-m", __name__, "local", "--port", str(first), *arguments],
+        [sys.executable, "-m", __name__, "local", "--port", str(first_port), *arguments],
         cwd=directory,
         env={**os.environ, "PYTHONPATH": str(ROOT), **environment},
         stdin=subprocess.DEVNULL,
@@ -65,7 +65,7 @@ def running(directory: Path, *arguments: str, **environment: str) -> Iterator[Lo
         process_group=0,
     ) as process:
         try:
-            yield Local(process, first)
+            yield Local(process, first_port)
         finally:
             process.terminate()
             process.communicate(timeout=DEADLINE_S)

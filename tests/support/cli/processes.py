@@ -1,4 +1,4 @@
-"""Looks at the processes of supervised commands. Zombies don't count."""
+"""Helpers that inspect the processes of supervised commands. Zombies are ignored."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftkv.cli.coordination import watchdog
 
 
 def children(pid: int, *, watchdogs: bool) -> list[int]:
-    """The processes that ``pid`` has started: the watchdogs, or the others."""
+    """Return the child PIDs of ``pid``: only the watchdogs if ``watchdogs`` is true, otherwise the rest."""
     return [
         child
         for child, parent, command in _processes()
@@ -17,11 +17,11 @@ def children(pid: int, *, watchdogs: bool) -> list[int]:
 
 
 def is_running(pid: int) -> bool:
-    return any(each == pid for each, _, _ in _processes())
+    return any(running_pid == pid for running_pid, _, _ in _processes())
 
 
 def _processes() -> list[tuple[int, int, str]]:
-    """The id, the parent and the command of each process."""
+    """Return the PID, parent PID and command of each process."""
     table = subprocess.check_output(["ps", "-A", "-ww", "-o", "pid=,ppid=,stat=,args="], text=True)
     rows = (line.split(None, 3) for line in table.splitlines())
     return [(int(pid), int(parent), command) for pid, parent, state, command in rows if state[0] != "Z"]

@@ -1,4 +1,4 @@
-"""What nodes report about themselves and their members."""
+"""Builders for the status and member list responses of nodes."""
 
 from __future__ import annotations
 

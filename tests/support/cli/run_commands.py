@@ -1,4 +1,4 @@
-"""Runs the command line, in this process or in its own. Only a test's own ``--timeout`` can run out."""
+"""Helpers that run the CLI in-process or as a subprocess, with a generous default ``--timeout``."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def run(node: RestNode, *arguments: str, stdin: str | bytes | None = None) -> Re
 def started(
     node: RestNode, *arguments: str, program: Sequence[str] = RAFTKV, stdin: int = subprocess.DEVNULL
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """Like ``run``, but in a process without a terminal, which ends with the block."""
+    """Start a command like ``run``, but in a subprocess without a terminal. Kill it on leaving the block."""
     with subprocess.Popen(
         [*program, *arguments],
         stdin=stdin,
@@ -53,7 +53,7 @@ def started(
 
 
 def says(process: subprocess.Popen[bytes]) -> bytes:
-    """The next line of its output, or its errors if it has ended."""
+    """Read the next line of stdout, or all of stderr if the process has exited."""
     assert process.stdout is not None
     assert process.stderr is not None
     return process.stdout.readline() or process.stderr.read()

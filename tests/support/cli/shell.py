@@ -1,4 +1,4 @@
-"""Runs lines of the command line against a store with a history."""
+"""A helper that runs CLI command lines against a store with history."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.api.history import Store
 
 
 class Shell:
-    """Runs commands as the user whose ``token`` it has, which is root at first."""
+    """A command runner that authenticates with ``token``, which is initially the root token."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
@@ -27,12 +27,12 @@ class Shell:
         return result
 
     def lines(self, line: str) -> list[list[str]]:
-        return [each.split() for each in self.run(line).stdout.splitlines()]
+        return [output_line.split() for output_line in self.run(line).stdout.splitlines()]
 
     def client(self) -> Client:
         return Client(self.url, token=ROOT_TOKEN, learn=False)
 
 
 def suggested(result: Result) -> str:
-    """The command that the output suggests, without ``raftkv``."""
+    """Return the command that the output suggests, without the leading ``raftkv``."""
     return next(line for line in result.output.splitlines() if line.startswith("  raftkv "))[9:]

@@ -17,7 +17,7 @@ ROOT = "0123456789abcdef0123"
 
 
 class Account:
-    """A user, and the file with its token."""
+    """A user and their token file."""
 
     def __init__(self, node: RestNode, admin: AsyncClient, file: Path) -> None:
         self.node = node

@@ -1,4 +1,4 @@
-"""Shows whether a client really uses its WebSockets. It would silently use REST if they didn't work."""
+"""A counter that verifies WebSocket use, because a client silently falls back to REST."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftkv.client.requests import BufferedResponse
 
 
 class CarriedCalls:
-    """Counts the calls of a client that were answered over a WebSocket. Threads may lose some counts."""
+    """A count of a client's calls that completed over a WebSocket. It may undercount with threads."""
 
     def __init__(self, client: BaseClient) -> None:
         self.count = 0
@@ -23,9 +23,9 @@ class CarriedCalls:
 
 
 class _CountedCall:
-    def __init__(self, call: WebSocketCall, carried: CarriedCalls) -> None:
+    def __init__(self, call: WebSocketCall, counter: CarriedCalls) -> None:
         self._call = call
-        self._carried = carried
+        self._carried = counter
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._call, name)

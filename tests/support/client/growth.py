@@ -1,4 +1,4 @@
-"""Measures what all clients of this process keep in memory."""
+"""A measure of the memory that all clients in this process retain."""
 
 import asyncio
 import gc
@@ -6,11 +6,13 @@ from collections import deque
 
 
 def size_of_clients() -> int:
-    """Counts the objects of the client's classes, the items in their attributes, and the tasks."""
+    """Count the instances of client classes, the items in their container attributes, and all tasks."""
     gc.collect()
     size = len(asyncio.all_tasks())
-    for each in gc.get_objects():
-        if str(type(each).__module__).startswith("raftkv.client."):
-            held = getattr(each, "__dict__", {}).values()
-            size += 1 + sum(len(one) for one in held if isinstance(one, list | dict | set | deque))
+    for instance in gc.get_objects():
+        if str(type(instance).__module__).startswith("raftkv.client."):
+            attributes = getattr(instance, "__dict__", {}).values()
+            size += 1 + sum(
+                len(value) for value in attributes if isinstance(value, list | dict | set | deque)
+            )
     return size

@@ -18,7 +18,7 @@ _TICK_MS = 50
 
 @asynccontextmanager
 async def passing_time(service: FakeService) -> AsyncIterator[None]:
-    """Let the cluster's clock follow the event loop's, so that leases expire."""
+    """Advance cluster time with the event loop's clock, so that leases expire."""
 
     async def tick() -> None:
         while True:
@@ -27,8 +27,8 @@ async def passing_time(service: FakeService) -> AsyncIterator[None]:
                 await service.propose(encode_tick())
             await advance(_TICK_MS)
 
-    ticking = asyncio.create_task(tick())
+    tick_task = asyncio.create_task(tick())
     try:
         yield
     finally:
-        ticking.cancel()
+        tick_task.cancel()

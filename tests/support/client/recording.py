@@ -1,4 +1,4 @@
-"""Records the calls of a client."""
+"""A helper that records a client's calls."""
 
 from typing import Any
 
@@ -9,13 +9,13 @@ from raftkv.client.requests import Request
 
 
 def record_calls(monkeypatch: pytest.MonkeyPatch, client: AsyncClient) -> list[str]:
-    """The last parts of the paths of the client's calls that begin from now on."""
+    """Return a list that collects the last path segment of each call that the client starts from now on."""
     call = client._executor.call
     names = list[str]()
 
-    async def recorded(request: Request, *more: Any) -> Any:
+    async def record_and_call(request: Request, *more: Any) -> Any:
         names.append(request.path.rpartition("/")[2])
         return await call(request, *more)
 
-    monkeypatch.setattr(client._executor, "call", recorded)
+    monkeypatch.setattr(client._executor, "call", record_and_call)
     return names

@@ -1,4 +1,4 @@
-"""A proxy before a node, which shows whether a call uses REST or a WebSocket, and disturbs the latter."""
+"""A proxy in front of a node that shows whether a call uses REST or a WebSocket, and injects faults."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.waiting import until
 _REQUEST = re.compile(rb"([A-Z]+ /\S*?)(\?\S*)? HTTP/1\.1\r\n")
 _KEY = re.compile(rb"Sec-WebSocket-Key: (\S+)")
 
-# This constant is from RFC 6455, section 1.3.
+# From RFC 6455, section 1.3.
 _ACCEPT_SUFFIX = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 _ACCEPTED = (
     b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
@@ -34,11 +34,11 @@ IMPOSTORS = {
     "101 and another protocol": _ACCEPTED + b"\x82\x02hi",
     "101 and a goodbye": _ACCEPTED + b"\x88\x00",
 }
-"""What other servers than nodes answer to a handshake."""
+"""Responses to a WebSocket handshake from servers that aren't nodes."""
 
 
 class Link:
-    """One connection of a client."""
+    """A client connection and the corresponding connection to the node."""
 
     def __init__(self, client: asyncio.StreamWriter, node: asyncio.StreamWriter) -> None:
         self.client = client
@@ -47,7 +47,7 @@ class Link:
         self.loses_calls = self.loses_answers = False
 
     def drop(self) -> None:
-        """Passes on nothing more, and tells neither end."""
+        """Silently discard all further traffic in both directions."""
         self.loses_calls = self.loses_answers = True
 
     def close(self) -> None:
@@ -56,17 +56,17 @@ class Link:
 
 
 class Relay:
-    """It runs on the test's event loop. New connections go to the node at ``port``."""
+    """A proxy on the test's event loop that forwards new connections to the node at ``port``."""
 
     def __init__(self, port: int, *, host: str = "127.0.0.1", prefix: str = "") -> None:
         self.port = port
         self.links: list[Link] = []
 
-        # These are the methods and paths of the REST requests.
+        # The method and path of each REST request.
         self.requests: list[str] = []
         self.handshakes = 0
 
-        # With this response, the relay answers handshakes itself.
+        # If set, the relay responds to handshakes with these bytes instead of forwarding them.
         self.impostor: bytes | None = None
         self._host = host
         self._prefix = prefix
@@ -84,22 +84,22 @@ class Relay:
         while self._served:
             for link in self.links:
                 link.close()
-            self._served = [each for each in self._served if each is not None and not each.done()]
+            self._served = [task for task in self._served if task is not None and not task.done()]
             await asyncio.sleep(0)
 
     @property
     def sockets(self) -> list[Link]:
-        return [each for each in self.links if each.is_socket]
+        return [link for link in self.links if link.is_socket]
 
     async def warm_up(self, call: Callable[[], Awaitable[object]]) -> None:
-        """Repeats a call until it needs no request. Then ``requests`` is empty."""
+        """Repeat a call until it goes over a WebSocket. Afterwards, ``requests`` is empty."""
 
-        async def is_carried() -> bool:
+        async def uses_websocket() -> bool:
             self.requests.clear()
             await call()
             return not self.requests
 
-        await until(is_carried, "a call on a WebSocket")
+        await until(uses_websocket, "a call on a WebSocket")
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._served.append(asyncio.current_task())
@@ -126,7 +126,7 @@ class Relay:
             link.client.close()
 
     def _note_request(self, data: bytes, link: Link) -> bytes:
-        """Returns what the node gets. Without the relay's prefix, a request gets nowhere."""
+        """Record a request, and return the bytes to forward. Drop requests without the relay's prefix."""
         if (request := _REQUEST.match(data)) is None:
             return data
         if f" {self._prefix}/".encode() not in request[1]:

@@ -1,4 +1,4 @@
-"""The events that a ``Stub`` streams, and a watch that reads them."""
+"""Helpers that format server-sent events for a ``Stub``, and read them through a watch."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ def progress(revision: int) -> str:
 
 
 async def read(client: AsyncClient, count: int, **arguments: Any) -> list[Event]:
-    found = []
+    events = []
     async with asyncio.timeout(DEADLINE_S), client.watch(**arguments) as watch:
         async for event in watch:
-            found.append(event)
-            if len(found) == count:
+            events.append(event)
+            if len(events) == count:
                 break
-    return found
+    return events

@@ -1,4 +1,4 @@
-"""A node that gives prepared responses, to test how clients react. In unit tests, it listens in memory."""
+"""A stub node with scripted responses, to test how clients react. In unit tests, it listens in memory."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Answer:
 
 @dataclass(frozen=True)
 class Stream:
-    """Server-sent events; ``ends``: the connection breaks after them, else it stays."""
+    """A stream of server-sent events. The connection then breaks if ``ends`` is true, or else stays open."""
 
     text: str
     ends: bool = True
@@ -34,21 +34,21 @@ class Stream:
 
 @dataclass(frozen=True)
 class Slow:
-    """``answer``, after ``head_s`` of virtual time. Its body comes in ten pieces, which take ``body_s``."""
+    """A response delayed by ``head_s`` of virtual time, whose body arrives in ten chunks over ``body_s``."""
 
     answer: Answer
     head_s: float = 0.0
     body_s: float = 0.0
 
 
-LOST = "lost"  # the connection is closed without an answer
-HANGS = "hangs"  # until the client gives up
+LOST = "lost"  # the connection closes without a response
+HANGS = "hangs"  # no response until the client disconnects
 
 Step = Answer | Slow | Stream | str
 
 
 def foreign(status: int) -> Answer:
-    """The response of a proxy or another server. It is JSON, as a node's would be."""
+    """Build a response from a proxy or another server. Its body is JSON, like a node's."""
     return Answer({}, status, is_from_node=False)
 
 
@@ -68,22 +68,24 @@ class Request:
 
 @dataclass
 class Stub:
-    """``script`` is what it answers, in turn; the last step from then on. ``/v1/cluster`` and ``/v1/shards``
-    are apart. With a ``cluster`` of its own, it refuses requests for another one, as nodes do.
+    """A node that responds with the steps of ``script`` in order, and then repeats the last step.
+
+    ``/v1/cluster`` and ``/v1/shards`` bypass the script. If ``cluster`` is set, the stub rejects requests for
+    other clusters, as real nodes do.
     """
 
     script: list[Step] = field(default_factory=list)
     members: list[str] = field(default_factory=list)
     leader: str = ""
     shards: Mapping[str, Any] = field(default_factory=dict)
-    is_node: bool = True  # else its members are those of another program
-    lists_shards: bool = True  # else the script answers /v1/shards
+    is_node: bool = True  # if false, discovery responses lack the Raftkv-Cluster header
+    lists_shards: bool = True  # if false, the script handles /v1/shards
     requests: list[Request] = field(default_factory=list)
-    asked: list[str] = field(default_factory=list)  # the paths of other requests
+    asked: list[str] = field(default_factory=list)  # paths of the discovery requests
     _runner: web.ServerRunner | None = None
     url: str = ""
     cluster: str = ""
-    previous: Sequence[str] = ()  # clusters that it came out of
+    previous: Sequence[str] = ()  # IDs of this cluster's predecessors
 
     async def __aenter__(self) -> Self:
         self._runner = web.ServerRunner(web.Server(self._handle), shutdown_timeout=0.1)
@@ -93,7 +95,7 @@ class Stub:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.close()
 
@@ -111,8 +113,8 @@ class Stub:
                 headers={"Raftkv-Cluster": ""} if self.is_node else {},
             )
         if request.headers.get("Raftkv-Cluster", self.cluster) != self.cluster:
-            refusal = {"cluster_id": self.cluster, "previous_cluster_ids": self.previous}
-            return self._response(problem(421, "wrong_cluster", **refusal))
+            details = {"cluster_id": self.cluster, "previous_cluster_ids": self.previous}
+            return self._response(problem(421, "wrong_cluster", **details))
         body = await request.read()
         self.requests.append(
             Request(request.method, request.path, dict(request.query), dict(request.headers), body)
@@ -131,11 +133,13 @@ class Stub:
         request.transport.abort()
         return web.Response()
 
-    def _response(self, answer: Answer) -> web.Response:
-        headers = {"Content-Type": answer.content_type, **answer.headers}
-        if answer.is_from_node:
+    def _response(self, response: Answer) -> web.Response:
+        headers = {"Content-Type": response.content_type, **response.headers}
+        if response.is_from_node:
             headers["Raftkv-Cluster"] = self.cluster or headers.get("Raftkv-Cluster", "")
-        return web.Response(body=msgspec.json.encode(answer.document), status=answer.status, headers=headers)
+        return web.Response(
+            body=msgspec.json.encode(response.document), status=response.status, headers=headers
+        )
 
 
 async def _slowly(request: web.BaseRequest, slow: Slow) -> web.StreamResponse:
@@ -146,8 +150,8 @@ async def _slowly(request: web.BaseRequest, slow: Slow) -> web.StreamResponse:
     body = msgspec.json.encode(slow.answer.document)
     with suppress(ConnectionError):
         await response.prepare(request)
-        for piece in range(10):
-            await response.write(body[len(body) * piece // 10 : len(body) * (piece + 1) // 10])
+        for index in range(10):
+            await response.write(body[len(body) * index // 10 : len(body) * (index + 1) // 10])
             if slow.body_s:
                 await advance(slow.body_s * 100)
     return response

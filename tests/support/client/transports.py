@@ -1,4 +1,4 @@
-"""Sends requests with the real transport of either client."""
+"""Helpers that send requests through the real async or blocking transport."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ def on_aiohttp(tls: TlsContextProvider = ssl.create_default_context) -> HttpSess
 async def kept_open(
     *, blocks: bool, tls: TlsContextProvider = ssl.create_default_context
 ) -> AsyncIterator[Exchange]:
-    """Sends all requests of the block with one transport. If that ``blocks``, each gets a thread."""
+    """Yield a function that sends requests over one transport, each from a thread if ``blocks`` is true."""
     if not blocks:
-        connections = on_aiohttp(tls)
+        async_session = on_aiohttp(tls)
         try:
-            yield connections.fetch
+            yield async_session.fetch
         finally:
-            await connections.close()
+            await async_session.close()
         return
     with ThreadPoolExecutor(100) as threads, closing(CoroutineRunner()) as runner:
-        exchanges = HttpSession(runner.runtime, runner.transport, tls)
+        session = HttpSession(runner.runtime, runner.transport, tls)
         loop = asyncio.get_running_loop()
-        yield lambda *arguments: loop.run_in_executor(threads, runner.run, exchanges.fetch(*arguments))
+        yield lambda *arguments: loop.run_in_executor(threads, runner.run, session.fetch(*arguments))
 
 
 async def with_asyncio(request: Request, url: str, timeout_s: float) -> tuple[int, Mapping[str, str], bytes]:

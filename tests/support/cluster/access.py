@@ -1,5 +1,7 @@
-"""How the clients of tests reach nodes of real processes: with TLS if ``RAFTKV_TEST_CA`` is set, and with
-the token in ``RAFTKV_TEST_TOKEN``. The processes of the nemesis inherit the variables.
+"""TLS settings and credentials for test clients that connect to real node processes.
+
+Clients use TLS if ``RAFTKV_TEST_CA`` is set, and send the token in ``RAFTKV_TEST_TOKEN``. The nemesis
+processes inherit both variables.
 """
 
 from __future__ import annotations
@@ -14,22 +16,22 @@ TOKEN_VARIABLE = "RAFTKV_TEST_TOKEN"
 
 
 def tls() -> ssl.SSLContext | None:
-    """None: without TLS."""
+    """Return the client TLS context, or None if TLS is disabled."""
     ca = os.environ.get(CA_VARIABLE)
     return None if not ca else _context(ca, Path(ca).stat().st_mtime_ns)
 
 
 @cache
-def _context(ca: str, changed_ns: int) -> ssl.SSLContext:
+def _context(ca: str, mtime_ns: int) -> ssl.SSLContext:
     return ssl.create_default_context(cafile=ca)
 
 
 def credentials() -> dict[str, str]:
-    """As headers."""
+    """Return the authorization header, or no headers if no token is set."""
     token = os.environ.get(TOKEN_VARIABLE)
     return {"Authorization": f"Bearer {token}"} if token else {}
 
 
 def url_of(address: str) -> str:
-    """``address``: HOST:PORT."""
+    """Return the URL for a HOST:PORT address."""
     return f"{'http' if tls() is None else 'https'}://{address}"

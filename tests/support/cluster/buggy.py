@@ -1,4 +1,4 @@
-"""Run a node with planted faults: ``python -m tests.support.cluster.buggy DIRECTORY serve ...``.
+"""A node with injected faults: ``python -m tests.support.cluster.buggy DIRECTORY serve ...``.
 
 A fault is active while a file with its name exists in DIRECTORY. Everything else is the real node.
 The command ``backup`` has its own faults.
@@ -47,7 +47,7 @@ def lack_space(_switch: Path) -> None:
 
 
 def skip_minutes(switch: Path) -> None:
-    """Put the clock forward by a minute for each byte in ``switch``."""
+    """Advance the monotonic clock by one minute for each byte in the file ``switch``."""
     original = time.monotonic
     time.monotonic = lambda: original() + (60 * switch.stat().st_size if switch.exists() else 0)
 

@@ -34,11 +34,11 @@ class Response:
 
 @dataclass(slots=True)
 class Connection:
-    """Opened when needed, also again."""
+    """A connection that opens lazily, and reopens when needed."""
 
     host: str
     port: int
-    opened: int = field(default=0, init=False)  # how often; identifies the node's process
+    opened: int = field(default=0, init=False)  # connection count; identifies the node's process
     _streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = field(default=None, init=False)
 
     @property
@@ -48,7 +48,7 @@ class Connection:
     async def request(
         self, method: str, target: str, timeout_s: float, headers: Mapping[str, str], body: bytes = b""
     ) -> Response:
-        """Headers with an empty value are left out. Raises NotSent or NoResponse."""
+        """Send a request, omitting headers with empty values. Raises NotSent or NoResponse."""
         was_sent = False
         try:
             async with asyncio.timeout(timeout_s):
@@ -70,7 +70,7 @@ class Connection:
         return response
 
     async def open(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Open it, unless it is open. Raises OSError."""
+        """Connect unless already connected, and return the streams. Raises OSError."""
         if not self.is_open:
             self.close()
         if self._streams is None:

@@ -1,4 +1,4 @@
-"""Run a node with corrupted data: ``python -m tests.support.cluster.corrupted KEY serve ...``.
+"""A node that corrupts data: ``python -m tests.support.cluster.corrupted KEY serve ...``.
 
 Its state machine reverses values that are put at KEY. Everything else is the real node.
 """

@@ -1,6 +1,7 @@
-"""Disk faults: failing system calls with strace, and small filesystems that can be full.
+"""Disk fault injection: system calls that fail through strace, and small filesystems that can fill up.
 
-Functions return why a fault isn't possible on this machine, or None. This module is also used without pytest.
+The probe and mount functions return the reason why this machine can't inject a fault, or None if it can. This
+module is also used without pytest.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from pathlib import Path
 
 
 def why_no_strace(directory: Path, *, attach: bool = False) -> str | None:
-    """Try to make an fdatasync fail. ``attach``: also try to attach to a running process."""
+    """Try to make an fdatasync fail. If ``attach`` is true, also try to attach to a running process."""
     if shutil.which("strace") is None:
         return "strace is not installed (apt install strace)"
     if not hasattr(os, "fdatasync"):
@@ -21,13 +22,13 @@ def why_no_strace(directory: Path, *, attach: bool = False) -> str | None:
     script = "import os, sys\nfd = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)\n"
     script += "try: os.fdatasync(fd)\nexcept OSError: sys.exit(42)"
     command = ["strace", "-f", "--seccomp-bpf", *strace_options("error=EIO", Path(os.devnull))]
-    done = subprocess.run(
+    result = subprocess.run(
         [*command, sys.executable, "-c", script, str(directory / "probe")], capture_output=True, check=False
     )
-    if done.returncode != 42:
-        return f"strace can't inject faults: {done.stderr.decode()[:200]}"
-    if attach and (why := _why_no_attach()):
-        return f"strace can't attach to a running process: {why}"
+    if result.returncode != 42:
+        return f"strace can't inject faults: {result.stderr.decode()[:200]}"
+    if attach and (reason := _why_no_attach()):
+        return f"strace can't attach to a running process: {reason}"
     return None
 
 
@@ -46,9 +47,7 @@ def _why_no_attach() -> str | None:
 
 
 def strace_options(fault: str, output: Path) -> list[str]:
-    """Options that inject ``fault`` (see strace's --inject) into every fdatasync, and write a trace to
-    ``output``.
-    """
+    """Return options that inject ``fault`` (see strace's --inject) into fdatasync and trace to ``output``."""
     return ["-qq", "-o", str(output), "-e", "trace=fdatasync", "-e", f"inject=fdatasync:{fault}"]
 
 

@@ -1,4 +1,4 @@
-"""Disk faults for tests. A test is skipped, with the reason, if this machine can't make the fault."""
+"""Disk faults for tests. A test is skipped, with the reason, if this machine can't inject the fault."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ FILLER = "other-data"
 
 
 def limit_file_size(node: Node, more_bytes: int) -> Callable[[], None]:
-    """Let no file of the running node grow more than this beyond its largest one. Return a function that
-    lifts the limit.
+    """Limit the size of a running node's files to that of its largest log file plus ``more_bytes``.
+
+    Returns a function that lifts the limit.
     """
     if not hasattr(resource, "prlimit"):
         pytest.skip("NOT TESTED: this system has no prlimit")
-    # The last segment has its final size, so its data counts. Limits are whole blocks, as with ``ulimit``.
+    # The last segment is preallocated, so count only its data. Limits are whole blocks, as with ``ulimit``.
     paths = (*node.data_dir.glob("*.log"), node.log_path)
     limit_bytes = max(len(path.read_bytes().rstrip(b"\0")) for path in paths) + more_bytes
     limit_bytes += -limit_bytes % 512
@@ -38,8 +39,8 @@ def limit_file_size(node: Node, more_bytes: int) -> Callable[[], None]:
 @contextmanager
 def small_filesystem(directory: Path, size: str) -> Iterator[None]:
     """Mount a tmpfs of ``size`` at ``directory``."""
-    if why := mount_tmpfs(directory, size):
-        pytest.skip(f"NOT TESTED: {why}")
+    if reason := mount_tmpfs(directory, size):
+        pytest.skip(f"NOT TESTED: {reason}")
     try:
         yield
     finally:
@@ -56,13 +57,13 @@ def fill(directory: Path) -> None:
 
 
 def strace(directory: Path, fault: str) -> list[str]:
-    """A command prefix for ``Node.start`` that injects ``fault`` into the node's fdatasync calls.
+    """Return a command prefix for ``Node.start`` that injects ``fault`` into the node's fdatasync calls.
 
-    strace counts calls by thread: a start makes three, for the log, the manifest and the identity file.
-    Later numbers only occur in the disk thread.
+    strace counts calls per thread. Startup makes three: for the log, the manifest and the identity file. Only
+    the disk thread reaches higher counts.
     """
-    if why := why_no_strace(directory):
-        pytest.skip(f"NOT TESTED: {why}")
+    if reason := why_no_strace(directory):
+        pytest.skip(f"NOT TESTED: {reason}")
     # -D: the tracer is the grandchild, so the started process is the node itself.
     command = ["strace", "-D", "-f", *strace_options(fault, directory / "strace.out")]
     # With --seccomp-bpf, a node starts a second faster, but strace can't inject signals.
@@ -70,7 +71,7 @@ def strace(directory: Path, fault: str) -> list[str]:
 
 
 def damage_log(node: Node, data: bytes) -> None:
-    """Change the first byte of ``data`` in the node's newest log file."""
+    """Flip a bit in the first byte of ``data`` in the node's newest WAL segment."""
     with max(node.data_dir.glob("wal-*.log")).open("r+b") as log:
         log.seek(log.read().index(data))
         log.write(bytes([data[0] ^ 1]))

@@ -1,4 +1,4 @@
-"""Start nodes without importing the server again, which takes longer than everything else at a node's start.
+"""Forked node processes, which skip importing the server: the slowest part of node startup.
 
 ``multiprocessing``'s fork server has imported it, and forks each node. A forked node has its own session,
 signals, disk and ports, like any other process; only its command line isn't ``raftkv serve``.
@@ -19,15 +19,15 @@ _context.set_forkserver_preload(["tests.support.cluster.preloaded"])
 
 
 class ForkedNode(subprocess.Popen[bytes]):
-    """``raftkv serve`` with these arguments, or else ``main``. Its output is appended to ``log_path``.
+    """A forked process that runs ``raftkv serve``, or ``main`` if given, and appends output to ``log_path``.
 
-    It has the methods of ``Popen`` that ``launcher.NodeProcess`` needs.
+    It implements the ``Popen`` methods that ``launcher.NodeProcess`` needs.
     """
 
     def __init__(
         self, arguments: Sequence[str], log_path: Path, main: Callable[[], None] | None = None
     ) -> None:
-        # NB: Popen's would run a program.
+        # Don't call Popen.__init__, which would run a program.
         self.args = ["raftkv", "serve", *arguments]
         self._process = _context.Process(
             target=_run, args=(self.args, dict(os.environ), log_path, main), daemon=True
@@ -54,7 +54,7 @@ class ForkedNode(subprocess.Popen[bytes]):
 
 
 def forked_command(arguments: Sequence[str], log_path: Path) -> ForkedNode:
-    """Start any other command of ``raftkv`` in the same way."""
+    """Start any ``raftkv`` command in a forked process."""
     return ForkedNode([], log_path, partial(_run_command, arguments))
 
 
@@ -67,12 +67,12 @@ def _run_command(arguments: Sequence[str]) -> None:
 def _run(
     arguments: list[str], environment: Mapping[str, str], log_path: Path, main: Callable[[], None] | None
 ) -> None:
-    """Runs in the new process."""
+    """Set up the forked process's session, environment and standard streams, and run its entry point."""
     os.setsid()
     os.environ.clear()
     os.environ.update(environment)
-    with Path(os.devnull).open("rb") as nothing, log_path.open("ab") as log:
-        os.dup2(nothing.fileno(), 0)
+    with Path(os.devnull).open("rb") as devnull, log_path.open("ab") as log:
+        os.dup2(devnull.fileno(), 0)
         os.dup2(log.fileno(), 1)
         os.dup2(log.fileno(), 2)
     from raftkv import cli  # noqa: PLC0415 # already imported, see preloaded.py

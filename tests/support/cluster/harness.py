@@ -27,12 +27,12 @@ from tests.support.waiting import DEADLINE_S, until
 PAGE_KEYS = 1_000
 # The only event that may have a traceback.
 FATAL_EVENT = "Node failed, stopping"
-ERROR_PREFIX = "Error: "  # of the message of a node that doesn't start, or stops by itself
+ERROR_PREFIX = "Error: "  # printed by a node that fails to start or hits a fatal error
 
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """A response. ``body``: its JSON document, or ``{}``."""
+    """An HTTP response. ``body`` is the parsed JSON document, or ``{}`` if there is none."""
 
     status: int
     headers: Mapping[str, str]
@@ -50,7 +50,7 @@ class Node(NodeProcess):
         return [*super().arguments, "--log-format", "json"]
 
     def _spawn(self, wrapper: Sequence[str], output: int | IO[bytes]) -> None:
-        if self.log_path.is_file():  # SIGKILL can end a write within a line
+        if self.log_path.is_file():  # SIGKILL can leave a partial last line
             os.truncate(self.log_path, self.log_path.read_bytes().rfind(b"\n") + 1)
         if wrapper or not self.is_forked or self.program != PROGRAM or isinstance(output, int):
             super()._spawn(wrapper, output)
@@ -66,7 +66,7 @@ class Node(NodeProcess):
         return process.returncode
 
     async def terminate(self) -> None:
-        """SIGTERM. The node must exit with 0."""
+        """Send SIGTERM, and assert that the node exits with code 0."""
         self.signal(signal.SIGTERM)
         code = await self.exit_code()
         assert code == 0, f"{self.name} exited with {code}"
@@ -74,33 +74,33 @@ class Node(NodeProcess):
     def log_lines(self) -> list[str]:
         return self.log_path.read_text(errors="replace").splitlines() if self.log_path.exists() else []
 
-    def events(self, beginning: str = "") -> list[dict[str, Any]]:
-        """What it has logged so far, over all its runs. A last line may be incomplete, and is left out.
+    def events(self, prefix: str = "") -> list[dict[str, Any]]:
+        """Return the logged events whose message starts with ``prefix``, across all restarts.
 
-        ``beginning``: of the text of the wanted events.
+        An incomplete last line is skipped.
         """
         lines = self.log_lines()
         if lines and not lines[-1].endswith("}"):
             lines.pop()
         events = (json.loads(line) for line in lines if line.startswith("{"))
-        return [event for event in events if event["event"].startswith(beginning)]
+        return [event for event in events if event["event"].startswith(prefix)]
 
     def starts_registered(self) -> int:
-        """How many of its starts were registered with the cluster, according to its log."""
+        """Count the incarnations that registered with the cluster, according to the node's log."""
         return len(self.events("Connected to the cluster"))
 
     def messages(self) -> list[str]:
-        """Lines of its output that aren't log events."""
+        """Return the output lines that aren't log events."""
         return [line for line in self.log_lines() if not line.startswith("{")]
 
     def unexpected_output(self) -> list[str]:
-        """Lines that no node may ever print: tracebacks, failed requests, messages of libraries."""
-        found = [line for line in self.messages() if not line.startswith((ERROR_PREFIX, "strace: "))]
+        """Return the lines that a node must never print: tracebacks, failed requests, library messages."""
+        unexpected = [line for line in self.messages() if not line.startswith((ERROR_PREFIX, "strace: "))]
         for event in self.events():
             is_traceback = "exception" in event and event["event"] != FATAL_EVENT
             if is_traceback or event["event"] in ("Request failed", "Connection failed"):
-                found.append(json.dumps(event))
-        return [f"{self.name}: {line}" for line in found]
+                unexpected.append(json.dumps(event))
+        return [f"{self.name}: {line}" for line in unexpected]
 
 
 @dataclass(slots=True)
@@ -115,13 +115,13 @@ class Cluster:
         return [node for node in self.nodes if node not in excluded]
 
     async def request(self, method: str, node: Node, path: str, **arguments: Any) -> Reply:
-        """Send a request once."""
+        """Send a request without retries."""
         # Without "close", aiohttp retries a PUT if a reused connection is broken.
         headers = {"Connection": "close", **credentials(), **arguments.pop("headers", {})}
-        async with self.session.request(method, node.url + path, headers=headers, **arguments) as answer:
-            raw = await answer.read()
-            is_json = answer.content_type.endswith("json")
-            return Reply(answer.status, answer.headers, raw, json.loads(raw) if is_json and raw else {})
+        async with self.session.request(method, node.url + path, headers=headers, **arguments) as response:
+            raw = await response.read()
+            is_json = response.content_type.endswith("json")
+            return Reply(response.status, response.headers, raw, json.loads(raw) if is_json and raw else {})
 
     async def put(self, node: Node, key: str, value: str, query: str = "") -> Reply:
         return await self.request("PUT", node, f"/v1/kv/{key}{query}", data=value.encode())
@@ -130,7 +130,7 @@ class Cluster:
         return await self.request("GET", node, f"/v1/kv/{key}{query}")
 
     async def status(self, node: Node) -> dict[str, Any] | None:
-        """The node's ``/v1/status``, or None if it doesn't respond."""
+        """Return the node's ``/v1/status``, or None if the request fails."""
         try:
             reply = await self.request("GET", node, "/v1/status", timeout=aiohttp.ClientTimeout(2))
         except (aiohttp.ClientError, TimeoutError):
@@ -138,51 +138,51 @@ class Cluster:
         return reply.body if reply.status == 200 else None
 
     async def running_status(self, node: Node) -> dict[str, Any]:
-        """The node's ``/v1/status``. The node must respond."""
+        """Return the node's ``/v1/status``, asserting that the request succeeds."""
         reply = await self.request("GET", node, "/v1/status")
         assert reply.status == 200, reply
         return reply.body
 
     async def leader(self, among: Sequence[Node] | None = None, deadline_s: float = DEADLINE_S) -> Node:
         """Wait until ``among`` (default: all running nodes) agree on a leader, and return it."""
-        found: list[Node] = []
+        leaders: list[Node] = []
 
-        async def agreed() -> bool:
+        async def agree_on_leader() -> bool:
             nodes = [node for node in self.nodes if node.alive] if among is None else among
             statuses = [await self.status(node) for node in nodes]
-            found[:] = [n for n, s in zip(nodes, statuses, strict=True) if s and s["role"] == "leader"]
-            return len(found) == 1 and {s["leader"] if s else None for s in statuses} == {found[0].name}
+            leaders[:] = [n for n, s in zip(nodes, statuses, strict=True) if s and s["role"] == "leader"]
+            return len(leaders) == 1 and {s["leader"] if s else None for s in statuses} == {leaders[0].name}
 
-        await self.until(agreed, "the nodes agree on a leader", deadline_s)
-        return found[0]
+        await self.until(agree_on_leader, "the nodes agree on a leader", deadline_s)
+        return leaders[0]
 
     async def until_serving(self, node: Node, deadline_s: float = DEADLINE_S) -> None:
         """Wait until ``node`` responds (with or without a leader), or exits."""
 
-        async def decided() -> bool:
+        async def responds_or_exited() -> bool:
             return not node.alive or await self.status(node) is not None
 
-        await self.until(decided, f"{node.name} responds or exits", deadline_s)
+        await self.until(responds_or_exited, f"{node.name} responds or exits", deadline_s)
 
     async def caught_up(self, node: Node, deadline_s: float = DEADLINE_S) -> None:
-        """Wait until ``node`` has applied all that is committed now."""
+        """Wait until ``node`` has applied every entry that is currently committed."""
         target = (await self.running_status(await self.leader()))["commit_index"]
 
-        async def applied() -> bool:
-            own = await self.status(node)
-            return own is not None and own["last_applied"] >= target
+        async def has_caught_up() -> bool:
+            status = await self.status(node)
+            return status is not None and status["last_applied"] >= target
 
-        await self.until(applied, f"{node.name} applied entry {target}", deadline_s)
+        await self.until(has_caught_up, f"{node.name} applied entry {target}", deadline_s)
 
-    async def logged(self, node: Node, beginning: str, times: int = 1) -> list[dict[str, Any]]:
-        """Wait for ``node.events(beginning)``. A node's responses may show an event before its log does."""
-        await self.until(lambda: len(node.events(beginning)) >= times, f"{node.name} logs {beginning!r}")
-        return node.events(beginning)
+    async def logged(self, node: Node, prefix: str, times: int = 1) -> list[dict[str, Any]]:
+        """Wait for ``times`` matching events, and return all matches. The log can lag behind responses."""
+        await self.until(lambda: len(node.events(prefix)) >= times, f"{node.name} logs {prefix!r}")
+        return node.events(prefix)
 
     async def until(
         self, condition: Callable[[], bool | Awaitable[bool]], what: str, deadline_s: float = DEADLINE_S
     ) -> None:
-        """``until``, with the ends of the nodes' logs if it fails."""
+        """Wait for ``condition``. On timeout, add the tail of each node's log to the error."""
         try:
             await until(condition, what, deadline_s)
         except AssertionError as error:
@@ -190,25 +190,25 @@ class Cluster:
             raise AssertionError("\n".join([str(error), *tails])) from None
 
     async def items(self, node: Node, prefix: str) -> dict[str, dict[str, Any]]:
-        """All keys with the prefix, read linearizably through ``node``: key -> JSON item."""
-        found: dict[str, dict[str, Any]] = {}
+        """Read all keys under ``prefix`` linearizably through ``node``, and return the JSON items by key."""
+        items: dict[str, dict[str, Any]] = {}
         cursor: str | None = ""
         while cursor is not None:
             path = f"/v1/kv?prefix={quote(prefix, safe='')}&limit={PAGE_KEYS}&timeout=1m"
             reply = await self.request("GET", node, path + (f"&cursor={cursor}" if cursor else ""))
             assert reply.status == 200, reply
-            found.update((item["key"], item) for item in reply.body["items"])
+            items.update((item["key"], item) for item in reply.body["items"])
             cursor = reply.body["cursor"]
-        return found
+        return items
 
 
 @asynccontextmanager
 async def running(
     directory: Path, size: int = 3, *, options: Sequence[str] = (), start: bool = True
 ) -> AsyncIterator[Cluster]:
-    """Start a cluster and wait for its leader. ``options``: further options of every node.
+    """Start a cluster, with ``options`` added to each node's arguments, and wait for a leader.
 
-    ``start`` False: the test starts the nodes.
+    If ``start`` is false, the test starts the nodes itself.
     """
     nodes = Node.plan_cluster(directory, size, options=options)
     connector = aiohttp.TCPConnector(limit=0)

@@ -37,7 +37,7 @@ async def raftkv_put(session: aiohttp.ClientSession, url: str, key: str, value: 
 
 
 def outcome_of(status: int, text: str) -> tuple[str, str]:
-    """(outcome, error) of a response to a PUT of a new key."""
+    """Return (outcome, error) for the response to a PUT of a new key."""
     if status == 201:
         return "acknowledged", ""
     return "duplicated" if status == 200 else json.loads(text)["outcome"], f"{status} {text.strip()}"
@@ -45,7 +45,7 @@ def outcome_of(status: int, text: str) -> tuple[str, str]:
 
 @dataclass(slots=True)
 class Writes:
-    """Keys by the outcome of their write, with their value or the error."""
+    """Written keys, grouped by outcome. Each maps to its value if acknowledged, otherwise to the error."""
 
     acknowledged: dict[str, str] = field(default_factory=dict)
     not_applied: dict[str, str] = field(default_factory=dict)
@@ -57,19 +57,21 @@ class Writes:
         return self.not_applied | self.unknown | self.duplicated
 
     def violations(self, data: Mapping[str, Mapping[str, Any]]) -> list[str]:
-        """Compare with a cluster's data (see ``Cluster.items``)."""
+        """Describe the mismatches between the outcomes and a cluster's data (see ``Cluster.items``)."""
         known = self.acknowledged.keys() | self.failures.keys()
-        found = {
+        violations = {
             "lost": [key for key in self.acknowledged if key not in data],
             "changed": [k for k, v in self.acknowledged.items() if k in data and data[k]["value"] != v],
             "written twice": [key for key, item in data.items() if item["version"] != 1],
             "applied, but answered as not applied": [key for key in self.not_applied if key in data],
             "never written": [key for key in data if key not in known],
         }
-        return [f"{len(keys)} keys {what}: {', '.join(keys[:3])}" for what, keys in found.items() if keys]
+        return [
+            f"{len(keys)} keys {kind}: {', '.join(keys[:3])}" for kind, keys in violations.items() if keys
+        ]
 
     async def check(self, cluster: Cluster, node: Node, prefix: str) -> None:
-        """Compare with a linearizable listing of ``prefix`` by ``node``. Raises AssertionError."""
+        """Assert that a linearizable listing of ``prefix`` through ``node`` matches the outcomes."""
         violations = self.violations(await cluster.items(node, prefix))
         assert not violations, f"{node.name}: {'; '.join(violations)}"
 
@@ -87,7 +89,7 @@ class Ack:
 
 
 class _Writers:
-    """Tasks that run while ``async with`` is active. At the end, they finish their requests."""
+    """Writer tasks that run for an ``async with`` block. On a normal exit, in-flight requests finish."""
 
     # A closed-loop client pauses this long after each write. Only tests in virtual time need that.
     pause_s = 0.0
@@ -104,7 +106,7 @@ class _Writers:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.stop()
         if error is not None:
@@ -128,8 +130,11 @@ class _Writers:
 
 
 class Load(_Writers):
-    """``writers``: closed-loop clients, each connected to one node. They stop when their node does.
-    ``per_s``: open-loop writes per second, sent through the nodes in turn.
+    """A closed-loop or open-loop write load.
+
+    Args:
+        writers: The number of closed-loop clients. Each uses one node, and stops when that node does.
+        per_s: Open-loop writes per second, sent to the nodes round-robin.
     """
 
     def __init__(
@@ -152,7 +157,7 @@ class Load(_Writers):
         self._timeout = aiohttp.ClientTimeout(timeout_s)
 
     async def __aenter__(self) -> Self:
-        # Its own session: aiohttp retries a PUT if a reused connection is broken.
+        # Use a separate session, because aiohttp retries a PUT if a reused connection is broken.
         self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0), timeout=self._timeout)
         for number in range(self._writers):
             self._start(self._closed_loop(self._nodes[number % len(self._nodes)], number))
@@ -180,12 +185,12 @@ class Load(_Writers):
         """Wait until ``count`` writes that were sent after ``since`` (default: now) are acknowledged."""
         since = perf_counter() if since is None else since
 
-        def enough() -> bool:
+        def has_enough_acks() -> bool:
             if all(task.done() for task in self._tasks):
                 raise AssertionError(f"All writers have stopped: {self._last_failures()}")
             return sum(ack.sent_at >= since for ack in self.acks) >= count
 
-        await until(enough, f"{count} writes are acknowledged; {self._last_failures()}", deadline_s)
+        await until(has_enough_acks, f"{count} writes are acknowledged; {self._last_failures()}", deadline_s)
 
     def _last_failures(self) -> str:
         return f"last failures: {list(self.writes.failures.items())[-3:]}"
@@ -206,23 +211,24 @@ class Load(_Writers):
             await asyncio.sleep(started_at + number / self._per_s - perf_counter())
 
     async def _write(self, node: Node, key: str) -> bool:
-        """Return whether the node is still there."""
+        """Write a key, record the outcome, and return whether the node is still up."""
         value = key + self._filler
         sent_at = perf_counter()
-        is_there = True
+        is_up = True
         try:
             result = await self._put(self._session, node.url, key, value.encode())
-        except (aiohttp.ClientError, TimeoutError) as problem:
-            result, is_there = ("unknown", repr(problem)), isinstance(problem, TimeoutError)
+        except (aiohttp.ClientError, TimeoutError) as error:
+            result = ("unknown", repr(error))
+            is_up = isinstance(error, TimeoutError)
         self._record(node, key, value, result, sent_at)
-        return is_there and "shutting_down" not in result[1]
+        return is_up and "shutting_down" not in result[1]
 
 
 class ReconnectingLoad(_Writers):
-    """Closed-loop clients that reconnect to another node, but only when no request can be lost by it.
+    """Closed-loop clients that fail over to another node, but only when that can't lose a request.
 
-    That is if a connection is refused, if the connection was closed before they sent a request, or after a
-    response with ``Connection: close``. An error after a request was sent is a failed request.
+    They fail over if a connection is refused, if it closed before the request was sent, or after a response
+    with ``Connection: close``. An error after sending counts as a failed request.
     """
 
     def __init__(self, nodes: Sequence[Node], prefix: str, *, writes: Writes, writers: int = 4) -> None:
@@ -238,10 +244,10 @@ class ReconnectingLoad(_Writers):
         """Wait until each writer has had ``count`` more writes acknowledged."""
         targets = [acknowledged + count for acknowledged in self._acknowledged]
 
-        def enough() -> bool:
+        def has_enough_acks() -> bool:
             return all(n >= target for n, target in zip(self._acknowledged, targets, strict=True))
 
-        await until(enough, f"{count} more writes of each client are acknowledged", deadline_s)
+        await until(has_enough_acks, f"{count} more writes of each client are acknowledged", deadline_s)
 
     async def _write(self, writer: int) -> None:
         first = writer % len(self._nodes)
@@ -258,8 +264,8 @@ class ReconnectingLoad(_Writers):
             try:
                 response = await connection.request("PUT", f"/v1/kv/{key}", DEADLINE_S, {}, key.encode())
                 result = outcome_of(response.status, response.body.decode())
-            except (NotSent, NoResponse) as problem:
-                result = "unknown", repr(problem)
+            except (NotSent, NoResponse) as error:
+                result = "unknown", repr(error)
             self._record(node, key, key, result, sent_at)
             self._acknowledged[writer] += result[0] == "acknowledged"
             if self.pause_s:
@@ -270,7 +276,7 @@ class ReconnectingLoad(_Writers):
         """Connect to the next node that accepts a connection."""
         accepted: list[tuple[Node, Connection]] = []
 
-        async def connected() -> bool:
+        async def try_connect() -> bool:
             for node in itertools.islice(nodes, len(self._nodes)):
                 connection = Connection(node.host, node.port)
                 with suppress(OSError):
@@ -279,5 +285,5 @@ class ReconnectingLoad(_Writers):
                     return True
             return False
 
-        await until(connected, "a node accepts a connection")
+        await until(try_connect, "a node accepts a connection")
         return accepted[0]

@@ -1,4 +1,4 @@
-"""Add nodes to a running cluster, and remove them."""
+"""Helpers that change the membership of a running cluster."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.cluster.harness import Cluster, Node, Reply
 
 
 def start_new_node(cluster: Cluster, name: str, by: Node, *options: str) -> Node:
-    """Start a node that asks ``by`` for the cluster. It must still be added."""
+    """Start a node that discovers the cluster through ``by``. It must still be added as a member."""
     port, peer_port = reserve_ports(2)
     path = cluster.directory
     node = Node(name, port, peer_port, path / name, options=options, join=by.url)
@@ -28,22 +28,22 @@ async def remove(cluster: Cluster, name: str, by: Node) -> Reply:
 
 
 async def roles(cluster: Cluster, by: Node) -> dict[str, str]:
-    """The members' roles. The leader counts as a voter."""
+    """Return each member's role, reporting the leader as a voter."""
     reply = await cluster.request("GET", by, "/v1/cluster/members")
     assert reply.status == 200, reply
-    return {each["id"]: each["role"].replace("leader", "voter") for each in reply.body["members"]}
+    return {member["id"]: member["role"].replace("leader", "voter") for member in reply.body["members"]}
 
 
 async def until_voters(cluster: Cluster, by: Node, *names: str) -> None:
     """Wait until exactly these nodes are members, all of them voters, and no change is in progress."""
 
-    async def settled() -> bool:
+    async def is_settled() -> bool:
         reply = await cluster.request("GET", by, "/v1/cluster/members")
         if reply.status == 503:
             return False
-        members = {each["id"]: each["role"] for each in reply.body["members"]}
-        is_over = reply.body["committed"] and not reply.body["joint"]
-        return is_over and set(members) == set(names) and set(members.values()) <= {"voter", "leader"}
+        members = {member["id"]: member["role"] for member in reply.body["members"]}
+        is_final = reply.body["committed"] and not reply.body["joint"]
+        return is_final and set(members) == set(names) and set(members.values()) <= {"voter", "leader"}
 
     await cluster.until_serving(by)
-    await cluster.until(settled, f"{', '.join(names)} are the voters")
+    await cluster.until(is_settled, f"{', '.join(names)} are the voters")

@@ -1,4 +1,4 @@
-"""The processes of the cluster harness in virtual time, for tests in which a timeout must not run out.
+"""Simulated processes for the cluster harness. Virtual time rules out spurious timeouts.
 
 Each one runs the code of ``raftkv serve`` on its own event loop, and has signals, a log file and an exit
 code. See ``tests.support.server.in_memory`` for what is replaced within it.
@@ -31,7 +31,7 @@ from tests.support.virtual_time import MemoryLoop, Server
 
 
 class MemoryProcess(VirtualLoop):
-    """``raftkv serve`` with these arguments. It has the methods of ``Popen`` that the harness needs."""
+    """A simulated ``raftkv serve`` process, with the ``Popen`` methods that the harness needs."""
 
     def __init__(
         self, host: MemoryLoop, started: list[MemoryProcess], arguments: Sequence[str], log_path: Path
@@ -43,7 +43,7 @@ class MemoryProcess(VirtualLoop):
         self._log_path = log_path
         self._config = _config_of(arguments)
         self._signal_handlers: dict[int, Callable[[], object]] = {}
-        self._earlier = [each for each in started if each._config.data_dir == self._config.data_dir]
+        self._earlier = [other for other in started if other._config.data_dir == self._config.data_dir]
         self._at_kill = self._config.data_dir.with_suffix(f".killed-{len(started)}")
         self._main = self.create_task(self._serve())
         self._main.add_done_callback(self._end)
@@ -70,7 +70,7 @@ class MemoryProcess(VirtualLoop):
             self.call_soon(self._signal_handlers[number])
 
     def _crash(self) -> None:
-        """The node still closes its files, but it has no connections, and what it writes is undone."""
+        """Simulate SIGKILL: disconnect the node, and undo whatever it writes while closing its files."""
         self.returncode = -signal.SIGKILL
         sockets = self._host.sockets
         for port in [port for port, (owner, _) in sockets.listeners.items() if owner is self]:
@@ -84,7 +84,7 @@ class MemoryProcess(VirtualLoop):
     # -- the process ---------------------------------------------------------------------------------------
 
     async def _serve(self) -> None:
-        while not all(each.has_ended for each in self._earlier):  # noqa: ASYNC110 - they have other loops
+        while not all(other.has_ended for other in self._earlier):  # noqa: ASYNC110 - they have other loops
             await asyncio.sleep(0)
         try:
             await process._serve(self._config)
@@ -142,16 +142,16 @@ def _config_of(arguments: Sequence[str]) -> Config:
 
 
 def _log(logger: object, level: str, event: EventDict) -> EventDict:
-    """Write to the log of the process that is running."""
-    if isinstance(running := get_running_loop_or_none(), MemoryProcess) and level != "debug":
+    """Write an event to the log of the currently running ``MemoryProcess``."""
+    if isinstance(running_loop := get_running_loop_or_none(), MemoryProcess) and level != "debug":
         traceback = {"exception": repr(event["exc_info"])} if event.get("exc_info") else {}
-        running.print(json.dumps({**event, **traceback, "level": level}, default=str))
+        running_loop.print(json.dumps({**event, **traceback, "level": level}, default=str))
     raise DropEvent
 
 
 @pytest.fixture(autouse=True)
 def processes_in_memory(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Import this into a ``conftest.py``. Then the harness starts a ``MemoryProcess`` for each node there."""
+    """Make the harness start a ``MemoryProcess`` per node. To enable, import this into a ``conftest.py``."""
     started: list[MemoryProcess] = []
     monkeypatch.setattr("tests.support.cluster.harness.ForkedNode", partial(MemoryProcess, loop, started))
     monkeypatch.setattr(process, "gc", Mock(callbacks=[]))
@@ -159,7 +159,7 @@ def processes_in_memory(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> It
     monkeypatch.setattr("tests.support.cluster.load._Writers.pause_s", 0.05)
     with redirect_logs(_log):
         yield
-        loop.run_until(lambda: all(each.has_ended for each in started), within_s=60)
+        loop.run_until(lambda: all(node.has_ended for node in started), within_s=60)
         loop.skip(0.01)
-    for each in started:
-        each.close()
+    for node in started:
+        node.close()

@@ -1,4 +1,4 @@
-"""Imported by the fork server (``forked``): what ``raftkv serve`` imports."""
+"""The imports of ``raftkv serve``, which the fork server preloads (see ``forked``)."""
 
 import raftkv.base.logs
 import raftkv.cli.node.serve

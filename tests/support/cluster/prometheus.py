@@ -1,6 +1,6 @@
-"""Scrapes real nodes, and has ``promtool`` evaluate ``deploy/alerts.yml`` on what they have answered.
+"""A fake Prometheus that scrapes real nodes and evaluates ``deploy/alerts.yml`` with ``promtool``.
 
-The time is Prometheus' own: each scrape takes one interval, and a test lets minutes pass by repeating it.
+Time is simulated: each scrape takes one interval, and a test advances by minutes by repeating a scrape.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ import aiohttp
 
 RULES = Path(__file__).parents[3] / "deploy" / "alerts.yml"
 
-# These alerts tell the truth about a busy test machine, too.
+# Exclude the alerts that legitimately fire on a busy test machine.
 _FIRING = 'ALERTS{alertstate="firing", alertname!~"RaftkvSlowDisk|RaftkvOverloaded"}'
 
-# This has the value of each series, by its name and labels.
+# The value of each series, keyed by name and labels.
 Samples = dict[str, float]
 
 
@@ -48,7 +48,7 @@ async def scrape(target: Target, headers: Mapping[str, str]) -> Samples:
 
 @dataclass
 class Prometheus:
-    """``jobs`` has the scrape job of each target. Call ``check`` to verify all expectations."""
+    """Recorded scrapes and expected alerts, verified by ``check``. ``jobs`` maps targets to scrape jobs."""
 
     jobs: dict[Target, str]
     headers: Mapping[str, str] = field(default_factory=dict)
@@ -66,15 +66,15 @@ class Prometheus:
         self.scrapes.append(samples)
 
     def hold(self, minutes: int) -> None:
-        """Let time pass in which nothing changes."""
+        """Advance time with all samples unchanged."""
         self.scrapes += [self.scrapes[-1]] * (60 * minutes // self.interval_s)
 
     def repeat(self, minutes: int) -> None:
-        """Let time pass in which the counters keep growing as between the last two scrapes."""
+        """Advance time with the counters growing at the same rate as between the last two scrapes."""
         before, after = self.scrapes[-2:]
         steps = {series: value - before.get(series, 0) for series, value in after.items() if _counts(series)}
         for times in range(1, 60 * minutes // self.interval_s + 1):
-            self.scrapes.append(after | {each: after[each] + times * step for each, step in steps.items()})
+            self.scrapes.append(after | {name: after[name] + times * step for name, step in steps.items()})
 
     def expect(self, *, critical: Mapping[str, int] = {}, warning: Mapping[str, int] = {}) -> None:
         """Expect that exactly these alerts fire now, each as many times as given."""
@@ -96,17 +96,17 @@ class Prometheus:
     def check(self, directory: Path) -> None:
         rules = RULES.read_text()
         interval = f"{self.interval_s}s"
-        used = sorted(each for each in set[str]().union(*self.scrapes) if each.partition("{")[0] in rules)
-        series = [{"series": each, "values": self._values(each)} for each in used]
+        used = sorted(name for name in set[str]().union(*self.scrapes) if name.partition("{")[0] in rules)
+        series = [{"series": name, "values": self._values(name)} for name in used]
         test = {"interval": interval, "input_series": series, "promql_expr_test": self._expected}
         path = directory / "scrapes.json"
         path.write_text(
             json.dumps({"rule_files": [str(RULES)], "evaluation_interval": interval, "tests": [test]})
         )
-        done = subprocess.run(
+        result = subprocess.run(
             ["promtool", "test", "rules", path], capture_output=True, text=True, check=False
         )
-        assert done.returncode == 0, done.stdout + done.stderr
+        assert result.returncode == 0, result.stdout + result.stderr
 
     def _values(self, series: str) -> str:
         """Return a series in the notation of ``promtool``. Prometheus marks it as stale when it vanishes."""

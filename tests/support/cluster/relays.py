@@ -1,4 +1,4 @@
-"""Clusters whose nodes are connected by relays, and the partitions that tests make with them."""
+"""Clusters whose nodes are connected through relays, so that tests can partition the network."""
 
 from __future__ import annotations
 
@@ -23,15 +23,13 @@ class Network:
             relay.block()
 
     def mute(self, node: Node) -> None:
-        """Drop what ``node`` sends, also its replies on the connections of others. It still receives
-        messages.
-        """
+        """Drop everything that ``node`` sends, including replies to its peers. It still receives messages."""
         for relay in self._relays_of(node):
             if relay.source == node:
                 relay.block()
 
     def half_open(self, node: Node) -> None:
-        """Reset the others' connections with ``node``, which notices nothing."""
+        """Reset only the peers' ends of their connections with ``node``, leaving its ends half-open."""
         for relay in self._relays_of(node):
             relay.abort_and_reject_connections(relay.target if relay.source == node else relay.source)
 

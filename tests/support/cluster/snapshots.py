@@ -1,4 +1,4 @@
-"""Let nodes fall so far behind that they need a snapshot."""
+"""A helper that makes nodes fall so far behind that they need a snapshot."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ OFTEN = ("--segment-bytes", "16384", "--snapshot-bytes", "100000", "--snapshot-m
 
 
 async def write_beyond(
-    cluster: Cluster, away: Sequence[Node], writes: Writes, prefix: str, values: int
+    cluster: Cluster, stopped: Sequence[Node], writes: Writes, prefix: str, values: int
 ) -> None:
-    """While the nodes ``away`` are down, write until the others' logs begin after their last entry."""
-    running_nodes = cluster.others(*away)
+    """Write until the running nodes have compacted their logs past the ``stopped`` nodes' last entry."""
+    running_nodes = cluster.others(*stopped)
     before = await cluster.running_status(await cluster.leader(running_nodes))
     async with Load(running_nodes, prefix, writes=writes, writers=12, value_bytes=1_000) as load:
         await load.until_acknowledged(values)
 
-        async def beyond() -> bool:
+        async def is_compacted() -> bool:
             statuses = [await cluster.status(node) for node in running_nodes]
             return all(s and s["log"]["begins_after"] > before["last_index"] for s in statuses)
 
-        await cluster.until(beyond, "the log begins after the last entry of the stopped nodes")
+        await cluster.until(is_compacted, "the log begins after the last entry of the stopped nodes")

@@ -1,9 +1,10 @@
-"""The network of the MIT 6.5840 labs round a cluster of the core, in virtual time: servers are disconnected
-and connected again without anybody being told, crash and restart; an unreliable network delays, loses and
-reorders.
+"""A cluster of consensus nodes on the simulated network of the MIT 6.5840 labs, in virtual time.
 
-The checks of ``tests/support/consensus/checks.py`` run after every turn: what the labs check at every
-apply, and more.
+Servers are silently disconnected and reconnected, crash and restart. An unreliable network delays, drops and
+reorders messages.
+
+The checks in ``tests/support/consensus/checks.py`` run after every turn. They are a superset of what the labs
+check on every apply.
 """
 
 from __future__ import annotations
@@ -19,13 +20,16 @@ from raftkv.consensus.types import RaftLimits, RaftTiming
 from tests.support.consensus.harness import Cluster, Server
 
 ELECTION_MS = RaftTiming().election_timeout_max_ms
-PATIENCE_MS = 10_000.0  # until a cluster that can agree has agreed
+PATIENCE_MS = 10_000.0  # time allowed for a cluster with a quorum to reach agreement
 REPLIES = (AppendEntriesReply, HeartbeatReply, PreVoteReply, RequestVoteReply)
 
 
 class Lab(Cluster):
-    """n1 to n``size``. ``reliable``: half a millisecond a message; else up to 26 ms, one of ten is lost.
-    ``paxos``: all stand for election with Paxos.
+    """A cluster of ``size`` servers named n1, n2, and so on.
+
+    Args:
+        reliable: If true, each message takes 0.5 ms. Otherwise it takes up to 26 ms, and 10% are lost.
+        paxos: Whether all servers use Paxos elections.
     """
 
     def __init__(
@@ -40,9 +44,9 @@ class Lab(Cluster):
         self.random = Random(seed)
         self.names = [f"n{i}" for i in range(1, size + 1)]
         self.reliable = reliable
-        self.reorders_long = False  # two of three replies come 0.2 to 2.2 s late
+        self.reorders_long = False  # if true, two thirds of replies arrive 0.2 to 2.2 s late
         self.apart: set[str] = set()
-        self.where: dict[bytes, dict[str, int]] = {}  # what was applied, by whom, at which index
+        self.where: dict[bytes, dict[str, int]] = {}  # applied data -> server -> log index
         self._on_the_way: list[tuple[float, int, Envelope]] = []
         self._sent = 0
         super().__init__(self.names, seed=seed, limits=limits, paxos=self.names if paxos else ())
@@ -70,7 +74,7 @@ class Lab(Cluster):
         self._cut()
 
     def connect(self, *names: str) -> None:
-        """These again; all, if none is named."""
+        """Reconnect the named servers, or all servers if none is named."""
         self.apart.difference_update(names or self.names)
         self._cut()
 
@@ -87,7 +91,7 @@ class Lab(Cluster):
     def run(
         self, ms: float, until: Callable[[], bool] = lambda: False, latency_ms: float | None = None
     ) -> bool:
-        """Let ``ms`` pass, or less if ``until`` holds before; say whether it does."""
+        """Run for ``ms`` milliseconds, stopping early if ``until`` holds. Return whether it holds."""
         end = self.now_ms + ms
         while not until():
             due = min((s.node.tick_due_at_ms for s in self.living if s.node), default=end)
@@ -103,7 +107,7 @@ class Lab(Cluster):
                     self.tick(server.node_id)
         return True
 
-    # -- what the labs ask ---------------------------------------------------------------------------------
+    # -- the labs' test API --------------------------------------------------------------------------------
 
     @property
     def connected(self) -> list[Server]:
@@ -114,39 +118,40 @@ class Lab(Cluster):
         return {server.node.current_term for server in self.connected if server.node}
 
     def leads(self) -> str | None:
-        """Who leads among the connected, in the latest term, if anybody does."""
-        leading = [s.node for s in self.connected if s.node and isinstance(s.node.role, Leader)]
-        return max(leading, key=lambda node: node.current_term).node_id if leading else None
+        """Return the connected leader with the highest term, or None."""
+        leaders = [s.node for s in self.connected if s.node and isinstance(s.node.role, Leader)]
+        return max(leaders, key=lambda node: node.current_term).node_id if leaders else None
 
     def leader(self) -> str:
-        """Who leads; soon somebody must."""
+        """Wait for a leader, and return its name."""
         assert self.run(PATIENCE_MS, lambda: self.leads() is not None), "nobody leads"
         name = self.leads()
         assert name is not None
         return name
 
     def holders(self, data: bytes) -> int:
-        """How many have applied ``data``; the dead have applied nothing."""
+        """Count the servers that have applied ``data``. A crash discards what a server has applied."""
         return len(self.where.get(data, {}))
 
     def one(self, data: bytes, servers: int) -> int:
-        """Propose ``data`` at whoever leads, again where a leader was lost, until so many have applied it.
-        Returns the index that it was first applied at.
+        """Propose ``data`` to the leader, retrying after a lost leader, until ``servers`` servers apply it.
+
+        Returns the lowest index at which it was applied.
         """
         return self.all_of([data], servers)[0]
 
     def all_of(self, batches: Iterable[bytes], servers: int) -> list[int]:
-        """``one`` for several at once."""
+        """Replicate several batches concurrently, like ``Lab.one``, and return their indexes."""
         wanted = list(batches)
         deadline_ms = self.now_ms + PATIENCE_MS
         while self.now_ms < deadline_ms:
             name = self.leads()
-            missing = [each for each in wanted if not self.holders(each)]
-            if name is None or not all(self.propose(name, each) for each in missing):
+            missing = [batch for batch in wanted if not self.holders(batch)]
+            if name is None or not all(self.propose(name, batch) for batch in missing):
                 self.run(20)
-            elif self.run(2000, lambda: all(self.holders(each) >= servers for each in wanted)):
-                return [min(self.where[each].values()) for each in wanted]
-        raise AssertionError(f"no agreement: {[(each, self.where.get(each)) for each in wanted]}")
+            elif self.run(2000, lambda: all(self.holders(batch) >= servers for batch in wanted)):
+                return [min(self.where[batch].values()) for batch in wanted]
+        raise AssertionError(f"no agreement: {[(batch, self.where.get(batch)) for batch in wanted]}")
 
     def others(self, *names: str) -> list[str]:
         return [name for name in self.names if name not in names]

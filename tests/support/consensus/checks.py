@@ -1,6 +1,6 @@
-"""What is watched after every step of a cluster under test: the paper's Figure 3, and what the core promises.
+"""Invariants checked after every step of a test cluster: Raft's Figure 3, and the core's guarantees.
 
-Sees the cluster from above, which no node can. Each check raises ``InvariantViolation``.
+Unlike any node, the checks have a global view of the cluster. A failed check raises ``InvariantViolation``.
 """
 
 from __future__ import annotations
@@ -33,28 +33,28 @@ from raftkv.consensus.types import (
 from tests.support.consensus.members import check_one_at_a_time, check_step
 
 Disks = Mapping[NodeId, Sequence[Entry]]
-"""What each server has durably."""
+"""The durable log entries of each server."""
 
 
 class Checks:
-    """The memory of a cluster's history that the checks need; one for each cluster."""
+    """The invariant checks for one cluster, and the history that they need."""
 
     def __init__(self, initial: Membership) -> None:
-        self.membership = initial  # the latest one that is committed
-        self.halves: tuple[tuple[NodeId, ...], ...] = initial.voter_sets  # who had to have the last committed
+        self.membership = initial  # the latest committed membership
+        self.halves: tuple[tuple[NodeId, ...], ...] = initial.voter_sets  # as of the latest commit
         self.leaders: dict[Term, NodeId] = {}
-        self.committed: list[Entry] = []  # what any node ever called committed, from index 1
-        self.commit_terms: list[Term] = []  # and the term of that node then
+        self.committed: list[Entry] = []  # entries committed by any node, from index 1
+        self.commit_terms: list[Term] = []  # the committing node's term, for each of those entries
         self.applied: dict[Index, Entry] = {}
-        self.votes: dict[tuple[Term, NodeId], NodeId] = {}  # every vote that was ever heard of
-        self.read_floors: dict[int, int] = {}  # what was committed anywhere when each read was asked
+        self.votes: dict[tuple[Term, NodeId], NodeId] = {}  # every vote ever sent
+        self.read_floors: dict[int, int] = {}  # global commit index when each read was requested
         self.granted: set[int] = set()
         self._in_force: dict[NodeId, Membership] = {}  # at the end of each node's last turn
-        self._commits: dict[NodeId, Index] = {}  # in this life of each node
-        self._tails: dict[NodeId, tuple[int, int]] = {}  # (last index, last term) at the last look
+        self._commits: dict[NodeId, Index] = {}  # commit index in each node's current incarnation
+        self._tails: dict[NodeId, tuple[int, int]] = {}  # (last index, last term) at the last check
 
     def forget(self, node_id: NodeId) -> None:
-        """The node restarts: its commit index is volatile and may begin again."""
+        """Discard the state of a restarting node, whose commit index is volatile and may go back."""
         self._commits.pop(node_id, None)
         self._in_force.pop(node_id, None)
         self._tails.pop(node_id, None)
@@ -75,12 +75,12 @@ class Checks:
         check_state_machine_safety(self.applied, entry)
 
     def turn_ended(self, node: ConsensusNode, others: Collection[ConsensusNode], disks: Disks) -> None:
-        """Everything that one node's turn can have broken."""
+        """Check every invariant that one node's turn could have violated."""
         if isinstance(node.role, Leader):
             check_election_safety(self.leaders, node.node_id, node.current_term)
             if node.current_term not in self.leaders:
                 self.leaders[node.current_term] = node.node_id
-                # NB: an election may be won late, when later terms have committed more; that binds nobody.
+                # A delayed election winner doesn't need the entries that later terms have committed.
                 earlier = [
                     entry
                     for entry, term in zip(self.committed, self.commit_terms, strict=True)
@@ -88,47 +88,49 @@ class Checks:
                 ]
                 check_leader_completeness(node.log, earlier)
         tail = (node.log.last_index, node.log.last_term)
-        grew = self._tails.get(node.node_id) != tail
-        if grew:
+        tail_changed = self._tails.get(node.node_id) != tail
+        if tail_changed:
             self._tails[node.node_id] = tail
             for other in others:
                 if other is not node:
                     check_log_matching(node.log, other.log)
         self._commit_moved(node, disks)
         self._in_force[node.node_id] = node.membership
-        if grew:
-            everything = node.log.slice(Index(node.log.boundary.index + 1), 1 << 62)
-            check_one_at_a_time(node.node_id, everything, len(self.committed))
+        if tail_changed:
+            entries = node.log.slice(Index(node.log.boundary.index + 1), 1 << 62)
+            check_one_at_a_time(node.node_id, entries, len(self.committed))
 
-    def leases_hold(self, nodes: Collection[ConsensusNode], left_ms: Mapping[NodeId, float]) -> None:
-        """Nobody has a lease while a later term has a leader; ``left_ms``: of each node's own, by its clock
-        as it is now.
+    def leases_hold(self, nodes: Collection[ConsensusNode], remaining_ms: Mapping[NodeId, float]) -> None:
+        """Check that no node holds a lease while a later term has a leader.
+
+        ``remaining_ms`` is each node's remaining lease time, according to its local clock.
         """
-        last = max(node.current_term for node in nodes if isinstance(node.role, Leader))
+        leader_term = max(node.current_term for node in nodes if isinstance(node.role, Leader))
         for node in nodes:
-            if left_ms[node.node_id] > 0 and node.current_term < last:
+            if remaining_ms[node.node_id] > 0 and node.current_term < leader_term:
                 raise InvariantViolation(
                     f"lease: {node.node_id} has one of term {node.current_term} for another "
-                    f"{left_ms[node.node_id]} ms, and term {last} has a leader"
+                    f"{remaining_ms[node.node_id]} ms, and term {leader_term} has a leader"
                 )
 
     def _commit_moved(self, node: ConsensusNode, disks: Disks) -> None:
-        known = self._commits.get(node.node_id, Index(0))
-        after = node.commit_index
-        check_commit_monotonic(node.node_id, known, after)
-        if after == known:
+        old_commit = self._commits.get(node.node_id, Index(0))
+        new_commit = node.commit_index
+        check_commit_monotonic(node.node_id, old_commit, new_commit)
+        if new_commit == old_commit:
             return
-        self._commits[node.node_id] = after
-        first = max(known, node.log.boundary.index) + 1  # a restart may begin after a snapshot
-        entries = node.log.slice(Index(first), 1 << 62, after)
+        self._commits[node.node_id] = new_commit
+        first = max(old_commit, node.log.boundary.index) + 1  # a restart may begin after a snapshot
+        entries = node.log.slice(Index(first), 1 << 62, new_commit)
         for entry in entries:
             if entry.index > len(self.committed):
                 self.committed.append(entry)
                 self.commit_terms.append(node.current_term)
-                # NB: what is committed may bring the next membership in this same turn.
+                # Use the previous turn's membership: a commit may activate the next one in the same turn.
                 self.halves = self._in_force.get(node.node_id, node.membership).voter_sets
                 if entry.kind is EntryKind.CONFIG:
-                    before, self.membership = self.membership, decode_membership(entry.data)
+                    before = self.membership
+                    self.membership = decode_membership(entry.data)
                     check_step(before, self.membership)
             elif self.committed[entry.index - 1] != entry:
                 raise InvariantViolation(
@@ -137,14 +139,15 @@ class Checks:
         self.disk_changed(disks)
 
     def disk_changed(self, disks: Disks) -> None:
-        """What is committed must stay on a majority's disks, whatever is written over them: a majority of
-        each half of the membership that whoever committed it had.
+        """Check that the last committed entry is still durable on a quorum, despite any overwrites.
+
+        That requires a majority of each voter set in the membership under which it was committed.
         """
-        for half in self.halves if self.committed else ():
-            check_durability(self.committed[-1], [disks[voter] for voter in half])
+        for voters in self.halves if self.committed else ():
+            check_durability(self.committed[-1], [disks[voter] for voter in voters])
 
     def message_left(self, envelope: Envelope, hard_state: HardState, durable: list[Entry]) -> None:
-        """What leaves at once must promise nothing that isn't durable already."""
+        """Check that a message sent without waiting for the disk promises only durable state."""
         match envelope.message:
             case AppendEntriesReply() | RequestVote() | RequestVoteReply(granted=True):
                 self.promise_left(envelope, hard_state, durable)
@@ -152,7 +155,7 @@ class Checks:
                 pass
 
     def promise_left(self, promise: Envelope, hard_state: HardState, durable: list[Entry]) -> None:
-        """A promise must be backed by its sender's disk at the moment it leaves."""
+        """Check that a promise is backed by its sender's durable state at the time it is sent."""
         message = promise.message
         sender = promise.sender
         term = promise.term
@@ -164,8 +167,8 @@ class Checks:
                     raise InvariantViolation(f"{sender} acknowledges {message.match_index} of {len(durable)}")
             case RequestVote():
                 self._voted(term, sender, sender, hard_state)
-                tail = Log(durable)
-                if (tail.last_index, tail.last_term) != (message.last_log_index, message.last_log_term):
+                log = Log(durable)
+                if (log.last_index, log.last_term) != (message.last_log_index, message.last_log_term):
                     raise InvariantViolation(f"{sender} stands with a log that its disk doesn't have")
             case RequestVoteReply():
                 self._voted(term, sender, promise.receiver, hard_state)
@@ -175,6 +178,6 @@ class Checks:
     def _voted(self, term: Term, voter: NodeId, candidate: NodeId, hard_state: HardState) -> None:
         if hard_state != HardState(term, candidate):
             raise InvariantViolation(f"{voter} votes for {candidate} in {term}, its disk says {hard_state}")
-        known = self.votes.setdefault((term, voter), candidate)
-        if known != candidate:
-            raise InvariantViolation(f"{voter} votes for {known} and {candidate} in term {term}")
+        first_vote = self.votes.setdefault((term, voter), candidate)
+        if first_vote != candidate:
+            raise InvariantViolation(f"{voter} votes for {first_vote} and {candidate} in term {term}")

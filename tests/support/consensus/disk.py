@@ -1,4 +1,4 @@
-"""A server's disk in the tests of the core: what is durable, and the writes under way to it."""
+"""A fake disk for consensus tests, with durable state and a queue of pending writes."""
 
 from __future__ import annotations
 
@@ -25,21 +25,21 @@ def entry(index: int, term: int, data: bytes = b"") -> Entry:
 
 
 def entries(*terms: int, first: int = 1) -> list[Entry]:
-    """A log whose entries have these terms, as the paper draws them."""
+    """Build a log whose entries have these terms, as in the Raft paper's figures."""
     return [entry(first + i, term) for i, term in enumerate(terms)]
 
 
 @dataclass
 class Disk:
-    """What one server has durably, and the writes under way to it, oldest first.
+    """One server's durable state and its pending writes, oldest first.
 
-    A snapshot is the list of the entries that it covers, and so is the log: it always begins at 1 here, with
-    those of the snapshot where it was begun after one.
+    A snapshot is represented by the list of entries that it covers. The log always starts at index 1: if it
+    was reset to a snapshot, it starts with that snapshot's entries.
     """
 
     hard_state: HardState = HardState(Term(0), None)
     log: list[Entry] = field(default_factory=list)
-    snapshot: list[Entry] = field(default_factory=list)  # the newest
+    snapshot: list[Entry] = field(default_factory=list)  # the latest snapshot
     slow: bool = False
     queue: deque[tuple[StorageWrite | None, tuple[Envelope, ...], StorageWriteId]] = field(
         default_factory=deque
@@ -58,11 +58,13 @@ class Disk:
                 first = write.entries[0].index
                 assert first <= len(self.log) + 1, f"a write from {first} leaves a gap after {len(self.log)}"
                 self.log[first - 1 :] = write.entries
-                assert [each.index for each in self.log[first - 1 :]] == list(range(first, len(self.log) + 1))
+                assert [stored.index for stored in self.log[first - 1 :]] == list(
+                    range(first, len(self.log) + 1)
+                )
 
     @property
     def entries(self) -> list[Entry]:
-        """What a start finds: the log, or the snapshot alone where the log doesn't have its end."""
+        """The entries recovered at startup: the log, or the snapshot if the log lacks its last entry."""
         covered = len(self.snapshot)
         has_end = covered == 0 or (len(self.log) >= covered and self.log[covered - 1] == self.snapshot[-1])
         return self.log if has_end else self.snapshot
@@ -73,5 +75,5 @@ class Disk:
 
 
 def boundary_of(covered: Sequence[Entry]) -> SnapshotMeta:
-    """The meta of a snapshot of these entries."""
+    """Return the metadata of a snapshot that covers these entries."""
     return SnapshotMeta(covered[-1].index, covered[-1].term, covered[-1].time_ms) if covered else NO_SNAPSHOT

@@ -1,8 +1,8 @@
-"""A whole cluster in one thread, for tests of the core: real ``ConsensusNode``s, time that moves when told
-to, a network of queues and disks of queues, both controlled from outside.
+"""A single-threaded cluster of real ``ConsensusNode``s, for consensus tests.
 
-Nothing happens by itself but one thing: a disk that isn't ``slow`` completes its writes at the end of the
-turn that queued them. After every turn the checks of ``checks.py`` run over the whole cluster.
+The test controls the clock, the network's queues and the disks' queues. Only one thing is automatic: a disk
+that isn't ``slow`` completes its writes at the end of the turn that queued them. After every turn, the
+invariants in ``checks.py`` are checked across the cluster.
 """
 
 from __future__ import annotations
@@ -44,8 +44,13 @@ Observer = Callable[[Server, Ready], None]
 
 
 class Cluster:
-    """``names`` are the voters. ``seed`` drives the nodes' own chance, unless ``uniform`` is given, which
-    makes each node's from its name. Those of ``paxos`` stand for election with Paxos.
+    """A cluster that the test drives step by step.
+
+    Args:
+        names: The voters.
+        seed: Seeds the nodes' randomness, unless ``uniform`` is given.
+        uniform: Returns a node's random function, given its name.
+        paxos: The nodes that use Paxos elections.
     """
 
     def __init__(
@@ -63,11 +68,11 @@ class Cluster:
         self.membership = Membership.from_voters(*names)
         self.timing = timing
         self.limits = limits
-        chance = random.Random(seed).uniform
-        self.uniform = uniform or (lambda name: chance)
+        seeded_uniform = random.Random(seed).uniform
+        self.uniform = uniform or (lambda name: seeded_uniform)
         self.paxos = paxos
         self.now_ms = 0.0
-        self.rates: dict[str, float] = {}  # of the clocks that don't run at 1
+        self.rates: dict[str, float] = {}  # clock rates by node; the default is 1
         self.links: dict[Link, deque[Envelope]] = {}
         self.streams: list[Stream] = []
         self.cuts: set[Link] = set()
@@ -86,12 +91,12 @@ class Cluster:
             self.restart(name)
 
     def join(self, name: str) -> None:
-        """A server is started that knows nobody, and waits to be made a member."""
+        """Start a server with an empty membership, which waits to be added to the cluster."""
         node_id = NodeId(name)
         self.servers[name] = Server(node_id, Disk())
         self.restart(name)
 
-    # -- looking -------------------------------------------------------------------------------------------
+    # -- inspection ----------------------------------------------------------------------------------------
 
     def node(self, name: str) -> ConsensusNode:
         node = self.servers[name].node
@@ -102,10 +107,10 @@ class Cluster:
         return self.now_ms * self.rates.get(name, 1.0)
 
     def due_ms(self, name: str) -> float:
-        """When ``name`` is due, in the cluster's time."""
+        """Return when the node's next tick is due, on the scale of ``now_ms``."""
         rate = self.rates.get(name, 1.0)
         due_ms = self.node(name).tick_due_at_ms
-        return due_ms if rate == 1.0 else due_ms / rate + 1e-6  # NB: not a rounding error too early
+        return due_ms if rate == 1.0 else due_ms / rate + 1e-6  # NB: rounding must not make it early
 
     @property
     def living(self) -> list[Server]:
@@ -113,9 +118,9 @@ class Cluster:
 
     @property
     def leaders(self) -> list[str]:
-        """Those who think they lead, the latest term last."""
-        found = [s for s in self.living if s.node and isinstance(s.node.role, Leader)]
-        return [s.node_id for s in sorted(found, key=lambda s: s.node.current_term if s.node else 0)]
+        """The nodes that consider themselves leader, ordered by term."""
+        leaders = [s for s in self.living if s.node and isinstance(s.node.role, Leader)]
+        return [s.node_id for s in sorted(leaders, key=lambda s: s.node.current_term if s.node else 0)]
 
     def in_flight(self, sender: str | None = None, receiver: str | None = None) -> list[Envelope]:
         return [
@@ -128,7 +133,7 @@ class Cluster:
     # -- a turn --------------------------------------------------------------------------------------------
 
     def turn(self, server: Server) -> None:
-        """Carry out what a node's inputs led to, under the contract of ``Ready``."""
+        """Process the node's output according to the ``Ready`` contract."""
         node = server.node
         disk = server.disk
         assert node is not None
@@ -143,16 +148,16 @@ class Cluster:
             else:
                 self._release(server, ready.messages_after_persist)
             if ready.installed_snapshot is not None:
-                # NB: a newer one may be there, whose sender led no more when it had come whole.
+                # NB: the disk may hold a newer snapshot, whose sender lost leadership during the transfer.
                 covered = server.disk.snapshot[: ready.installed_snapshot.index]
                 assert boundary_of(covered) == ready.installed_snapshot, "installed before it was durable"
                 server.applied[:] = covered
             for receiver in ready.snapshot_targets:
                 self._stream(server, receiver)
-            for each in ready.committed:
-                assert each.index == len(server.applied) + 1, "applied out of order"
-                server.applied.append(each)
-                self.checks.entry_applied(each)
+            for committed in ready.committed:
+                assert committed.index == len(server.applied) + 1, "applied out of order"
+                server.applied.append(committed)
+                self.checks.entry_applied(committed)
             for grant in ready.read_grants:
                 self.checks.read_granted(grant)
                 server.grants.append(grant)
@@ -165,11 +170,11 @@ class Cluster:
 
     def _check(self, server: Server) -> None:
         assert server.node is not None
-        nodes = [each.node for each in self.living if each.node]
+        nodes = [live.node for live in self.living if live.node]
         self.checks.turn_ended(server.node, nodes, self._durable())
         if isinstance(server.node.role, Leader):
             leases = {
-                each.node_id: each.leader_lease_expires_at_ms - self.clock_ms(each.node_id) for each in nodes
+                node.node_id: node.leader_lease_expires_at_ms - self.clock_ms(node.node_id) for node in nodes
             }
             self.checks.leases_hold(nodes, leases)
 
@@ -182,17 +187,17 @@ class Cluster:
             self.send(promise)
 
     def _complete(self, server: Server) -> None:
-        write, promises, mark = server.disk.queue[0]
+        write, promises, write_id = server.disk.queue[0]
         if write is not None:
             self.on_write(server, write)
         server.disk.complete()
         self.checks.disk_changed(self._durable())
         self._release(server, promises)
         if write is not None and server.node is not None:
-            server.node.on_persisted(mark)
+            server.node.on_persisted(write_id)
 
     def complete_write(self, name: str) -> None:
-        """The oldest write of a slow disk becomes durable."""
+        """Make the oldest pending write of a slow disk durable."""
         server = self.servers[name]
         self._complete(server)
         self.turn(server)
@@ -200,12 +205,12 @@ class Cluster:
     # -- snapshots -----------------------------------------------------------------------------------------
 
     def snapshot(self, name: str, keep: int = 0) -> SnapshotMeta:
-        """A snapshot of what ``name`` has applied becomes durable; its log forgets all but ``keep`` of it."""
+        """Persist a snapshot of the applied entries, and drop all but the last ``keep`` from the log."""
         server = self.servers[name]
         server.disk.snapshot = list(server.applied)
         meta = server.disk.boundary
         membership = self.node(name).membership_at(meta.index)
-        if any(each.kind is EntryKind.CONFIG for each in server.applied):
+        if any(applied.kind is EntryKind.CONFIG for applied in server.applied):
             assert membership == membership_in(server.applied, self.membership)
         server.membership = membership
         self.node(name).compact(Index(max(0, meta.index - keep)))
@@ -223,11 +228,12 @@ class Cluster:
         self.on_stream(stream)
 
     def finish(self, stream: Stream, *, arrives: bool = True) -> None:
-        """A snapshot's way ends; unless it ``arrives``, in nothing."""
+        """End a snapshot transfer. The snapshot is lost unless ``arrives`` is true."""
         self.streams.remove(stream)
-        sender, receiver = (self.servers[each] for each in (stream.envelope.sender, stream.envelope.receiver))
+        sender = self.servers[stream.envelope.sender]
+        receiver = self.servers[stream.envelope.receiver]
         if arrives and receiver.node is not None:
-            # What a node has applied isn't replaced by less.
+            # Never replace a node's state with an older snapshot.
             if len(stream.covered) > max(len(receiver.disk.snapshot), receiver.node.commit_index):
                 receiver.disk.snapshot = stream.covered
                 assert isinstance(stream.envelope.message, InstallSnapshot)
@@ -246,7 +252,7 @@ class Cluster:
             self.links.setdefault(link, deque()).append(envelope)
 
     def deliver(self, link: Link) -> None:
-        """Deliver the oldest message of a link. The dead don't listen."""
+        """Deliver a link's oldest message. It is dropped if the receiver is down."""
         self.receive(self.links[link].popleft())
 
     def receive(self, envelope: Envelope) -> None:
@@ -257,7 +263,7 @@ class Cluster:
             self.turn(server)
 
     def cut(self, one: str, other: str, *, both: bool = True) -> None:
-        """From now on nothing gets from ``one`` to ``other``. What is in flight stays, for after healing."""
+        """Block messages from ``one`` to ``other``. In-flight messages stay queued until healing."""
         self.cuts.add((one, other))
         if both:
             self.cuts.add((other, one))
@@ -270,7 +276,7 @@ class Cluster:
     def heal(self) -> None:
         self.cuts.clear()
 
-    # -- time and life -------------------------------------------------------------------------------------
+    # -- time, crashes and restarts ------------------------------------------------------------------------
 
     def tick(self, name: str) -> None:
         server = self.servers[name]
@@ -279,24 +285,25 @@ class Cluster:
         self.turn(server)
 
     def advance(self, ms: float) -> None:
-        """Let time pass and tick everyone who is alive, once, at its end."""
+        """Advance time, then tick every live node once."""
         self.now_ms += ms
         for server in self.living:
             self.tick(server.node_id)
 
     def campaign(self, name: str) -> None:
-        """Time passes until this node's election timeout, and only this node looks at the clock."""
+        """Advance time to this node's election timeout, and tick only this node."""
         self.now_ms = max(self.now_ms, self.due_ms(name))
         self.tick(name)
 
     def crash(self, name: str, written: int = 0) -> None:
-        """Kill a node. Of the writes under way, the first ``written`` still reach the disk."""
+        """Kill a node. Its first ``written`` pending writes still reach the disk."""
         server = self.servers[name]
         server.node = None
         for _ in range(min(written, len(server.disk.queue))):
             server.disk.complete()
         server.disk.queue.clear()
-        server.applied, server.grants = [], []
+        server.applied = []
+        server.grants = []
         self.checks.forget(server.node_id)
         self.checks.disk_changed(self._durable())
 
@@ -319,30 +326,30 @@ class Cluster:
     # -- clients -------------------------------------------------------------------------------------------
 
     def propose(self, name: str, *batches: bytes) -> bool:
-        taken = self.node(name).propose(batches)
+        accepted = self.node(name).propose(batches)
         self.turn(self.servers[name])
-        return taken
+        return accepted
 
     def read(self, name: str, read_id: int, *, by_lease: bool = False) -> bool:
         self.checks.read_asked(read_id)
         if by_lease:
             self.node(name).set_time(self.clock_ms(name))
-        taken = self.node(name).request_read_index(read_id, by_lease=by_lease)
+        accepted = self.node(name).request_read_index(read_id, by_lease=by_lease)
         self.turn(self.servers[name])
-        return taken
+        return accepted
 
     def transfer(self, name: str, target: str | None) -> str:
-        """Why that isn't tried, or ""."""
+        """Request a leadership transfer. Return the rejection reason, which is empty if accepted."""
         reason = self.node(name).transfer_leadership(None if target is None else NodeId(target))
         self.turn(self.servers[name])
         return reason
 
     def change(self, name: str, change: MembershipChange, *, force: bool = False) -> bool:
-        """A client of ``name`` requests that; the answer comes to its ``replies``."""
+        """Request a membership change at ``name``. The reply is appended to that server's ``replies``."""
         self._changes += 1
-        taken = self.node(name).change_members(self._changes, change, force=force)
+        accepted = self.node(name).change_members(self._changes, change, force=force)
         self.turn(self.servers[name])
-        return taken
+        return accepted
 
     def peer_lost(self, name: str, peer: str) -> None:
         self.node(name).on_peer_lost(NodeId(peer))
@@ -351,7 +358,7 @@ class Cluster:
     # -- running -------------------------------------------------------------------------------------------
 
     def settle(self, max_steps: int = 100_000) -> None:
-        """Deliver all that can be, oldest first, link by link, until nothing is in flight. No time passes."""
+        """Deliver messages round-robin until all unblocked links are empty, without advancing time."""
         for _ in range(max_steps):
             busy = [link for link, queue in sorted(self.links.items()) if queue and link not in self.cuts]
             if not busy:
@@ -362,15 +369,15 @@ class Cluster:
         raise AssertionError("the cluster never comes to rest")
 
     def run(self, ms: float, until: Callable[[], bool] = lambda: False, latency_ms: float = 0.5) -> bool:
-        """Let ``ms`` pass with a working network; stop as soon as ``until`` holds, and say whether."""
+        """Run for ``ms`` with a working network, or until ``until`` holds. Return whether it holds."""
         end = self.now_ms + ms
         while not until():
             due = min((self.due_ms(server.node_id) for server in self.living), default=float("inf"))
             busy = any(queue and link not in self.cuts for link, queue in self.links.items())
-            at = max(self.now_ms, min(due, self.now_ms + latency_ms if busy else due))
-            if at > end:
+            next_ms = max(self.now_ms, min(due, self.now_ms + latency_ms if busy else due))
+            if next_ms > end:
                 return until()
-            self.now_ms = at
+            self.now_ms = next_ms
             for server in self.living:
                 self.tick(server.node_id)
             for stream in list(self.streams):
@@ -381,7 +388,7 @@ class Cluster:
         return True
 
     def elect(self, name: str) -> None:
-        """A test's usual start: ``name`` leads, and its no-op is committed everywhere."""
+        """Make ``name`` the leader, and commit its no-op on all nodes."""
         self.campaign(name)
         self.settle()
         self.advance(self.timing.commit_notice_ms)

@@ -1,4 +1,4 @@
-"""Memberships in the tests of the core: found in logs, and as text."""
+"""Helpers that extract, format and check memberships in consensus tests."""
 
 from __future__ import annotations
 
@@ -9,40 +9,46 @@ from raftkv.consensus.types import Entry, EntryKind, InvariantViolation, Members
 
 
 def membership_in(log: Iterable[Entry], before: Membership) -> Membership:
-    """The one in force at the end of ``log``, if ``before`` was at its beginning."""
-    found = [entry for entry in log if entry.kind is EntryKind.CONFIG]
-    return decode_membership(found[-1].data) if found else before
+    """Return the membership in effect at the end of ``log``, given the initial membership ``before``."""
+    config_entries = [entry for entry in log if entry.kind is EntryKind.CONFIG]
+    return decode_membership(config_entries[-1].data) if config_entries else before
 
 
 def membership_text(membership: Membership) -> str:
-    """``{n1 n2 n3}``, ``{n1 n2 n4 | n1 n2 n3}`` while it is joint (who will vote, who did), with learners
-    ``{n1 +n4}``, ``{n1 +n4! +n5!n1}``: to be promoted, and in whose place; behind it, addresses.
+    """Format a membership, followed by its addresses.
+
+    - ``{n1 n2 n3}``: voters.
+    - ``{n1 n2 n4 | n1 n2 n3}``: the incoming and outgoing voters of a joint membership.
+    - ``{n1 +n4}``: n4 is a learner.
+    - ``{n1 +n4! +n5!n1}``: both learners will be promoted, and n5 will replace n1.
     """
     words: list[str] = [*membership.voters]
     if membership.is_joint:
         words += ["|", *membership.outgoing]
-    for each in membership.learners:
-        words.append(f"+{each.node}{'!' if each.promote else ''}{each.replaces or ''}")
+    for learner in membership.learners:
+        words.append(f"+{learner.node}{'!' if learner.promote else ''}{learner.replaces or ''}")
     addresses = [f" {node}={address}" for node, address in membership.addresses]
     return "{" + " ".join(words) + "}" + "".join(addresses)
 
 
 def check_one_at_a_time(node: NodeId, log: Sequence[Entry], committed: int) -> None:
-    """No log has two changes of members that aren't committed: one begins when the last one is over."""
-    pending = [each.index for each in log if each.kind is EntryKind.CONFIG and each.index > committed]
+    """Check that the log has at most one uncommitted membership change."""
+    pending = [entry.index for entry in log if entry.kind is EntryKind.CONFIG and entry.index > committed]
     if len(pending) > 1:
         raise InvariantViolation(f"{node} has changes of members at {pending}; only {committed} is committed")
 
 
 def check_step(before: Membership, after: Membership) -> None:
-    """What may follow on a membership: a joint one of its voters and others, or one with the same voters;
-    on a joint one, only what it leads to.
+    """Check that ``after`` may follow ``before``.
+
+    Voters only change by entering a joint membership, whose outgoing voters are the previous voters. A joint
+    membership may only be followed by its target membership.
     """
     if before.is_joint:
-        sound = not after.is_joint and after.voters == before.voters
+        is_valid = not after.is_joint and after.voters == before.voters
     elif after.is_joint:
-        sound = after.outgoing == before.voters
+        is_valid = after.outgoing == before.voters
     else:
-        sound = after.voters == before.voters
-    if not sound:
+        is_valid = after.voters == before.voters
+    if not is_valid:
         raise InvariantViolation(f"{membership_text(after)} follows on {membership_text(before)}")

@@ -1,44 +1,44 @@
-"""Plays a golden script: a sentence of intent, then commands and, under each, what it led to.
+"""The runner for golden scripts. A script states its intent, then lists commands and their expected output.
 
-Everything is deterministic: time stands still unless told to move; n1's election timeouts are 300 ms, n2's
-310, n3's 320; messages wait in flight until delivered; disks are instant unless told to be slow.
+Runs are deterministic. Time only advances on command, and the election timeouts of n1, n2 and n3 are 300, 310
+and 320 ms. Messages stay in flight until delivered. Writes complete immediately unless the disk is slow.
 
 ====================================  ==================================================================
-``cluster 3 [NAME=NUMBER ...]``       start n1, n2, n3; names are fields of Limits or Timing
-``cluster 3 n1=1,1,2 n2=1,1 ...``     the same, with these terms in their logs, durable (Figure 7's way)
-``cluster 3 paxos`` ``paxos=n1,n2``   the same; all, or only these, stand for election with Paxos
-``elect n1``                          the usual start, told in one line: n1 leads, its no-op is applied by all
-``campaign n1``                       time passes until n1's election timeout; only n1 looks at the clock
-``wait 50 [n1 ...]``                  time passes; all (or only these) look at the clock, once, at its end
-``run 1200``                          time passes, with a working network; only changed roles are shown
-``deliver [n1→n2 ...] [first N]``     deliver what is in flight, on these links (``n1→*``, ``*→n2`` too)
-``settle``                            deliver all, and what that leads to, until nothing is in flight
-``drop [n1→n2 ...]``                  lose what is in flight
-``copy n1→n2 NAME``                   remember what is in flight on a link; it stays in flight
-``replay NAME``                       deliver remembered messages, late or again
-``cut n1 n2`` ``cut n1→n2``           from now on, nothing gets through (both ways, one way)
-``isolate n1`` ``heal``               cut n1 from all; undo all cuts
-``slow n1`` ``fast n1``               writes wait for ``write``; they complete at once (the default)
-``write n1 [N]``                      the oldest N (1) writes of n1's disk complete
-``propose n1 a b`` ``read n1 7``      a client's batches; a client's read; ``read n1 7 lease``: by lease
-``clock n1 90``                       n1 starts anew with a clock that runs at 90 %
-``transfer n1 [n2]``                  n1's client asks for a transfer to n2, or to the fittest member
-``avoid n1 REASON``                   n1's holder says why it should not lead
-``lost n1 n2``                        n1 is told that its link to n2 broke
-``join n4``                           start n4, which knows nobody, to be made a member
-``add n1 n4 [promote] [for n2]``      n1's client: let n4 learn; promote it by itself, in n2's place
-``promote n1 n4`` ``remove n1 n2``    n1's client: let n4 vote; let n2 be no member any more
-``move n1 n2 n2:2``                   n1's client: n2 has another address. All four: ``force`` at the end
-``members``                           look: everybody's membership in force, in the notation of ``members.py``
-``crash n1 [N]`` ``restart n1``       kill it, after N of its waiting writes; start it from its disk
-``snapshot n1 [N]``                   what n1 applied is in a durable snapshot; its log keeps the last N (0)
-``arrive n1→n2`` ``fail n1→n2``       the snapshot on its way there has come whole; it never will
-``status`` ``logs`` ``progress n1``   look: roles, logs (commit after |), a leader's view of the others
+``cluster 3 [NAME=NUMBER ...]``       start n1, n2, n3; names are fields of RaftLimits or RaftTiming
+``cluster 3 n1=1,1,2 n2=1,1 ...``     the same, with these terms in their durable logs (as in Figure 7)
+``cluster 3 paxos`` ``paxos=n1,n2``   the same; all nodes, or only these, use Paxos elections
+``elect n1``                          make n1 leader and apply its no-op everywhere; prints one line
+``campaign n1``                       advance time to n1's election timeout, and tick only n1
+``wait 50 [n1 ...]``                  advance time, then tick all nodes (or only these) once
+``run 1200``                          advance time with a working network; prints only changed roles
+``deliver [n1→n2 ...] [first N]``     deliver in-flight messages on these links (also ``n1→*``, ``*→n2``)
+``settle``                            deliver messages until none is in flight
+``drop [n1→n2 ...]``                  drop in-flight messages
+``copy n1→n2 NAME``                   save a copy of a link's in-flight messages
+``replay NAME``                       deliver saved messages, late or as duplicates
+``cut n1 n2`` ``cut n1→n2``           block a link in both directions; in one direction
+``isolate n1`` ``heal``               partition n1 from all nodes; unblock all links
+``slow n1`` ``fast n1``               hold writes until ``write``; complete them immediately (default)
+``write n1 [N]``                      complete n1's oldest N pending writes (default 1)
+``propose n1 a b`` ``read n1 7``      propose batches; request a read (``read n1 7 lease``: lease read)
+``clock n1 90``                       restart n1 with a clock that runs at 90% speed
+``transfer n1 [n2]``                  request a leadership transfer to n2, or to the best candidate
+``avoid n1 REASON``                   mark n1 as unhealthy, so that it avoids leadership
+``lost n1 n2``                        notify n1 that its link to n2 broke
+``join n4``                           start n4 with an empty membership, ready to be added
+``add n1 n4 [promote] [for n2]``      via n1: add learner n4; promote it automatically; replace n2
+``promote n1 n4`` ``remove n1 n2``    via n1: make n4 a voter; remove n2
+``move n1 n2 n2:2``                   via n1: change n2's address. All four accept a trailing ``force``
+``members``                           print each node's membership, in the notation of ``members.py``
+``crash n1 [N]`` ``restart n1``       kill n1 after N of its pending writes; restart it from its disk
+``snapshot n1 [N]``                   snapshot n1's applied entries; its log retains the last N (default 0)
+``arrive n1→n2`` ``fail n1→n2``       complete the snapshot transfer; abort it
+``status`` ``logs`` ``progress n1``   print roles; logs (committed up to |); the followers' progress
 ====================================  ==================================================================
 
-Output: messages as they are sent, in the notation of ``text.py``, ``(lost)`` behind those that a cut
-swallows; role changes; writes, and ``n1 wrote ...`` when a slow one completes; what is applied; reads that
-may be answered. docs/raft.md has a legend.
+The output shows messages as they are sent, in the notation of ``text.py``, with ``(lost)`` if the link is
+blocked. It also shows role changes, writes (and ``n1 wrote ...`` when a slow write completes), applied
+entries and granted reads. docs/raft.md has a legend.
 """
 
 from __future__ import annotations
@@ -74,26 +74,28 @@ from tests.support.consensus.text import (
 
 
 def rendered(script: str) -> str:
-    """The script with its expected output replaced by what happens now."""
+    """Run the script, and return it with the expected output replaced by the actual output."""
     lines = script.splitlines()
     start = next(i for i, line in enumerate(lines) if line.startswith(">"))
     out = lines[:start]
-    player = Player()
+    runner = Player()
     for line in lines[start:]:
         if line.startswith("#"):
             out += ["", line]
         if line.startswith(">"):
-            out += [line, *player.play(line[1:].strip())]
+            out += [line, *runner.play(line[1:].strip())]
     return "\n".join(out) + "\n"
 
 
 def _chance(name: str) -> Callable[[float, float], float]:
-    """n1 draws the lower bound, n2 a thirtieth of the range more, and so on."""
+    """Return a deterministic ``uniform``: n1 gets the lower bound, n2 1/30 of the range more, and so on."""
     share = (int(name[1:]) - 1) / 30
     return lambda low, high: low + share * (high - low)
 
 
 class Player:
+    """Executes script commands on a cluster and collects their output."""
+
     def __init__(self) -> None:
         self._cluster: Cluster | None = None
         self._lines: list[str] = []
@@ -114,7 +116,7 @@ class Player:
         action(*arguments)
         return self._lines
 
-    # -- seeing --------------------------------------------------------------------------------------------
+    # -- observers -----------------------------------------------------------------------------------------
 
     def _sent(self, envelope: Envelope) -> None:
         lost = " (lost)" if (envelope.sender, envelope.receiver) in self.cluster.cuts else ""
@@ -133,12 +135,12 @@ class Player:
             self._lines.append(f"{server.node_id} writes {write_text(ready.write)}")
         if ready.committed:
             self._lines.append(f"{server.node_id} applies {entries_text(ready.committed)}")
-        for answer in ready.change_replies:
-            self._lines.append(f"{server.node_id}'s client hears: {verdict_text(answer.reply)}")
+        for change_reply in ready.change_replies:
+            self._lines.append(f"{server.node_id}'s client hears: {verdict_text(change_reply.reply)}")
         for rejection in ready.transfer_rejections:
             self._lines.append(f"{server.node_id}'s client hears: {rejection.reason}")
         self._lines += [
-            f"{server.node_id} may read {each.read_id} at {each.index}" for each in ready.read_grants
+            f"{server.node_id} may read {grant.read_id} at {grant.index}" for grant in ready.read_grants
         ]
 
     def _streams(self, stream: Stream) -> None:
@@ -163,12 +165,14 @@ class Player:
                 logs[name] = entries(*map(int, value.split(",")))
             else:
                 numbers[name] = int(value)
-        known = {field.name for field in dataclasses.fields(RaftLimits)}
-        limits = RaftLimits(**{name: value for name, value in numbers.items() if name in known})
-        timing = RaftTiming(**{name: value for name, value in numbers.items() if name not in known})
+        limit_names = {field.name for field in dataclasses.fields(RaftLimits)}
+        limits = RaftLimits(**{name: value for name, value in numbers.items() if name in limit_names})
+        timing = RaftTiming(**{name: value for name, value in numbers.items() if name not in limit_names})
         self._cluster = Cluster(names, uniform=_chance, limits=limits, timing=timing, logs=logs, paxos=paxos)
-        self._cluster.observe, self._cluster.on_send = self._ready, self._sent
-        self._cluster.on_write, self._cluster.on_stream = self._wrote, self._streams
+        self._cluster.observe = self._ready
+        self._cluster.on_send = self._sent
+        self._cluster.on_write = self._wrote
+        self._cluster.on_stream = self._streams
         self._roles = {name: role_text(self._cluster.node(name)) for name in names}
 
     def _do_elect(self, name: str) -> None:
@@ -180,7 +184,7 @@ class Player:
 
     def _do_wait(self, ms: str, *names: str) -> None:
         self.cluster.now_ms += float(ms)
-        for name in names or [each.node_id for each in self.cluster.living]:
+        for name in names or [server.node_id for server in self.cluster.living]:
             self.cluster.tick(name)
 
     def _do_run(self, ms: str) -> None:
@@ -188,7 +192,7 @@ class Player:
         self._lines = [line for line in self._lines if line in self._roles.values()]
 
     def _links(self, patterns: list[str]) -> Iterator[Link]:
-        """The links that carry something and match one of ``patterns`` (all, if there are none)."""
+        """Yield the non-empty links that match one of ``patterns``. An empty list matches every link."""
         wanted = [pattern.split("→") for pattern in patterns] or [["*", "*"]]
         for link, queue in sorted(self.cluster.links.items()):
             if queue and any(
@@ -198,12 +202,13 @@ class Player:
 
     def _do_deliver(self, *words: str) -> None:
         patterns = list(words)
-        most = None
+        limit = None
         if "first" in patterns:
-            at = patterns.index("first")
-            patterns, most = patterns[:at], int(patterns[at + 1])
+            position = patterns.index("first")
+            limit = int(patterns[position + 1])
+            patterns = patterns[:position]
         for link, count in [(link, len(self.cluster.links[link])) for link in self._links(patterns)]:
-            for _ in range(count if most is None else min(most, count)):
+            for _ in range(count if limit is None else min(limit, count)):
                 if link not in self.cluster.cuts:
                     self.cluster.deliver(link)
 
@@ -212,13 +217,13 @@ class Player:
 
     def _do_drop(self, *patterns: str) -> None:
         for link in list(self._links(list(patterns))):
-            self._lines += [f"{envelope_text(each)} (lost)" for each in self.cluster.links[link]]
+            self._lines += [f"{envelope_text(envelope)} (lost)" for envelope in self.cluster.links[link]]
             self.cluster.links[link].clear()
 
     def _do_copy(self, link: str, name: str) -> None:
         source, target = link.split("→")
         self._copies[name] = list(self.cluster.links[(source, target)])
-        self._lines += [envelope_text(each) for each in self._copies[name]]
+        self._lines += [envelope_text(envelope) for envelope in self._copies[name]]
 
     def _do_replay(self, name: str) -> None:
         for envelope in self._copies[name]:
@@ -327,7 +332,7 @@ class Player:
                 self._lines.append(f"{server.node_id} is down")
                 continue
             log = server.node.log
-            texts = [entry_text(each) for each in log.slice(Index(log.boundary.index + 1), 1 << 62)]
+            texts = [entry_text(entry) for entry in log.slice(Index(log.boundary.index + 1), 1 << 62)]
             texts.insert(server.node.commit_index - log.boundary.index, "|")
             if log.boundary.index:
                 texts.insert(0, f"({log.boundary.index}@{log.boundary.term})")

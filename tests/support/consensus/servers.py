@@ -1,4 +1,4 @@
-"""A server under test, and a snapshot between two of them, as data."""
+"""The state of servers and snapshot transfers in the consensus harness."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from tests.support.consensus.disk import Disk
 
 @dataclass(frozen=True)
 class Stream:
-    """A snapshot on its way."""
+    """A snapshot transfer in progress."""
 
-    envelope: Envelope  # what the receiver hears when it has all of it
+    envelope: Envelope  # delivered to the receiver when the transfer completes
     covered: list[Entry]
 
 
 @dataclass
 class Server:
-    """One server: its disk survives a crash, its node and what it applied don't."""
+    """One server. Its disk survives a crash; its node and applied entries don't."""
 
     node_id: NodeId
     disk: Disk
     node: ConsensusNode | None = None
     applied: list[Entry] = field(default_factory=list)
     grants: list[ReadGrant] = field(default_factory=list)
-    membership: Membership = NO_MEMBERS  # what its snapshot says, or that it was founded with
-    replies: list[MembershipReplyWithTerm] = field(default_factory=list)  # to changes of members
+    membership: Membership = NO_MEMBERS  # from its snapshot, or the bootstrap membership
+    replies: list[MembershipReplyWithTerm] = field(default_factory=list)  # to membership changes

@@ -1,4 +1,4 @@
-"""One node under a microscope: the test plays its peers, its clock and (instant) disk."""
+"""A harness for one consensus node, in which the test acts as the peers, the clock and the disk."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ ME = NodeId("n1")
 
 
 class Single:
-    """``n1`` of ``size`` nodes n1, n2 ...; ``log`` gives the terms of its entries, from index 1.
+    """Node ``n1`` in a cluster of ``size`` nodes. ``log`` lists the terms of its entries, from index 1.
 
-    Every input returns what left the node because of it; ``ready`` is the last bundle.
+    Each input method returns the messages that the node sent as a result. ``ready`` is the latest ``Ready``.
     """
 
     def __init__(
@@ -81,15 +81,15 @@ class Single:
         return sent
 
     def write_done(self) -> list[Envelope]:
-        """The oldest write (or promise without one) is durable."""
+        """Complete the oldest pending write, or release the oldest messages that were queued behind one."""
         ready = self.unwritten.pop(0)
         if ready.write is not None:
             self.node.on_persisted(ready.write_id)
         return [*ready.messages_after_persist, *self.end_turn()]
 
     def receive(self, sender: str, message: Message, term: int | None = None) -> list[Envelope]:
-        at = self.node.current_term if term is None else Term(term)
-        self.node.step(Envelope(NodeId(sender), ME, at, message))
+        message_term = self.node.current_term if term is None else Term(term)
+        self.node.step(Envelope(NodeId(sender), ME, message_term, message))
         return self.end_turn()
 
     def wait(self, ms: float) -> list[Envelope]:
@@ -98,12 +98,12 @@ class Single:
         return self.end_turn()
 
     def time_out(self) -> list[Envelope]:
-        """The election timeout passes."""
+        """Advance time to the election timeout."""
         self.now_ms = max(self.now_ms, self.node.tick_due_at_ms)
         return self.wait(0)
 
     def stand(self) -> list[Envelope]:
-        """Become a candidate of the next term, by the PreVotes of all."""
+        """Make the node a candidate in the next term, by granting it a majority of pre-votes."""
         if self.peers:
             self.time_out()
             assert isinstance(self.node.role, PreCandidate)
@@ -117,7 +117,7 @@ class Single:
         return self.receive(peer, PreVoteReply(Term(self.node.current_term + 1), granted=True))
 
     def lead(self) -> list[Envelope]:
-        """Become the leader of the next term; returns what left with the election's last vote."""
+        """Make the node leader in the next term. Return the messages sent after the deciding vote."""
         sent = self.stand()
         for peer in self.peers[: len(self.names) // 2]:
             sent = self.receive(peer, RequestVoteReply(granted=True))
@@ -128,7 +128,7 @@ class Single:
         return self.receive(peer, AppendEntriesReply(Index(match)))
 
     def hear_all(self) -> None:
-        """Every peer answers a heartbeat."""
+        """Deliver a heartbeat reply from every peer."""
         assert isinstance(self.node.role, Leader)
         for peer in self.peers:
             self.receive(peer, HeartbeatReply(0))
@@ -140,7 +140,7 @@ class Single:
 
     @property
     def terms(self) -> list[int]:
-        return [each.term for each in self.node.log.slice(Index(1), 1 << 62)]
+        return [entry.term for entry in self.node.log.slice(Index(1), 1 << 62)]
 
 
 def append(prev: int, prev_term: int, new: Sequence[Entry] = (), commit: int = 0) -> AppendEntries:
@@ -148,11 +148,15 @@ def append(prev: int, prev_term: int, new: Sequence[Entry] = (), commit: int = 0
 
 
 def messages(sent: list[Envelope], kind: type[Message] | type, to: str | None = None) -> list[Message]:
-    return [each.message for each in sent if isinstance(each.message, kind) and to in (None, each.receiver)]
+    return [
+        envelope.message
+        for envelope in sent
+        if isinstance(envelope.message, kind) and to in (None, envelope.receiver)
+    ]
 
 
 def votes(sent: list[Envelope], to: str | None = None) -> list[bool]:
-    """The answers to requests for votes: whether each was granted."""
+    """Return ``granted`` for each vote reply in ``sent``."""
     return [
-        each.granted for each in messages(sent, RequestVoteReply, to) if isinstance(each, RequestVoteReply)
+        reply.granted for reply in messages(sent, RequestVoteReply, to) if isinstance(reply, RequestVoteReply)
     ]

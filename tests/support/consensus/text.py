@@ -1,4 +1,4 @@
-"""The protocol as readable text: ``n1@3 → n2 AppendEntries prev=4@2 entries=[5@3 6@3] commit=4``."""
+"""Formatters for the protocol: ``n1@3 → n2 AppendEntries prev=4@2 entries=[5@3 6@3] commit=4``."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from tests.support.consensus.members import membership_text
 
 
 def entries_text(entries: Iterable[Entry]) -> str:
-    """``[5@3 6@3:x]``: index, term and, where there is any, the data."""
+    """Format entries as ``[5@3 6@3:x]``: index, term and data, if any."""
     return "[" + " ".join(map(entry_text, entries)) + "]"
 
 
@@ -84,14 +84,12 @@ def message_text(message: Message) -> str:
         case Heartbeat():
             return f"{name} round={message.round} commit={message.leader_commit} match={message.match_index}"
         case HeartbeatReply():
-            unfit = (
-                f" unfit: {message.unhealthy_reason}"
-                if message.unhealthy_reason
-                else " slow"
-                if message.is_slow
-                else ""
-            )
-            return f"{name} round={message.round}{unfit}"
+            health = ""
+            if message.unhealthy_reason:
+                health = f" unfit: {message.unhealthy_reason}"
+            elif message.is_slow:
+                health = " slow"
+            return f"{name} round={message.round}{health}"
         case LeaseGrant():
             return f"{name} round={message.round} for={message.lease_ms}"
         case LeaseRead():
@@ -124,7 +122,7 @@ def verdict_text(reply: ChangeMembersReply) -> str:
 
 
 def _commit(request: PreVote | RequestVote) -> str:
-    """Where a Paxos candidate's committed entries end."""
+    """Format a Paxos candidate's commit position. Raft requests have none."""
     if isinstance(request, PaxosPreVote | Prepare):
         return f" commit={request.commit_index}@{request.commit_term}"
     return ""
@@ -146,7 +144,7 @@ def write_text(write: StorageWrite) -> str:
 
 
 def role_text(node: ConsensusNode) -> str:
-    """``n1@3 leader``, ``n2@3 follower of n1``."""
+    """Format the node's role, such as ``n1@3 leader`` or ``n2@3 follower of n1``."""
     match node.role:
         case Leader():
             role = "leader"
@@ -162,11 +160,11 @@ def role_text(node: ConsensusNode) -> str:
 
 
 def progress_text(node: ConsensusNode) -> list[str]:
-    """How a leader sees each follower."""
+    """Format the leader's replication progress, one line per follower."""
     assert isinstance(node.role, Leader), f"{node.node_id} doesn't lead"
     return [
-        f"{peer} {each.mode.value} match={each.match_index} next={each.next_index}"
-        + (f" inflight={len(each.inflight)}/{each.inflight_bytes}B" if each.inflight else "")
-        + (" waiting" if each.is_probe_inflight else "")
-        for peer, each in node.role.progress.items()
+        f"{peer} {progress.mode.value} match={progress.match_index} next={progress.next_index}"
+        + (f" inflight={len(progress.inflight)}/{progress.inflight_bytes}B" if progress.inflight else "")
+        + (" waiting" if progress.is_probe_inflight else "")
+        for peer, progress in node.role.progress.items()
     ]

@@ -1,4 +1,4 @@
-"""A secured store of two groups, for plug-ins that run in the test's process."""
+"""A two-group store with authentication, for plug-ins that run in the test process."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ROOT_TOKEN = "the root token of the plug-ins' tests"
 
 @contextmanager
 def client_with(permission: Permission) -> Iterator[Client]:
-    """A client that has only this permission. Each group has half of the shards."""
+    """Yield a client that has only this permission. Each group owns half of the shards."""
     with (
         capture_logs(),
         closing(LoopThread()) as thread,

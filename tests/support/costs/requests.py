@@ -1,4 +1,4 @@
-"""The largest request of every kind, for a node whose store is large in every way."""
+"""The most expensive request of each type, and a store that is large in every dimension."""
 
 from __future__ import annotations
 
@@ -46,21 +46,21 @@ LIMITS = replace(
     LIMITS, max_key_bytes=4096, max_value_bytes=1 << 20, max_request_bytes=3 << 19, request_timeout_ms=60_000
 )
 _PUT = OPERATION_COST + CHANGE_COST
-_PUTS, _LARGE_PUTS = (
-    (SHORT_COMMAND_COST - OPERATION_COST) // _PUT,
-    (SHORT_COMMAND_COST - WRITE_KIB_COST * 1_550) // _PUT,
-)  # of a transaction that others hardly notice
+# The number of puts in a transaction that barely delays other requests.
+_PUTS = (SHORT_COMMAND_COST - OPERATION_COST) // _PUT
+_LARGE_PUTS = (SHORT_COMMAND_COST - WRITE_KIB_COST * 1_550) // _PUT
 _RANGES = (SHORT_COMMAND_COST - OPERATION_COST) // (
     RANGE_COST + 2 * OPERATION_COST + ROW_VISIT_COST + ROW_FETCH_COST
 )
 _DELETED = max_deletable_keys(SHORT_COMMAND_COST, with_leases=True)
-_FULL_LEASES = {7: b"old/", 8: b"json/", 9: b"grpc/", 10: b"long/" + b"k" * 510}  # and their keys' prefixes
+# key prefix by lease ID
+_FULL_LEASES = {7: b"old/", 8: b"json/", 9: b"grpc/", 10: b"long/" + b"k" * 510}
 _LEASE_OF_LOCKS = 11
 
 
 @dataclass(frozen=True)
 class Sizes:
-    """How much there is of what could cost something."""
+    """The store's size in each dimension that affects the cost of a request."""
 
     keys: int
     changes: int = 40_000  # since the oldest revision that is read
@@ -71,12 +71,12 @@ class Sizes:
     waiters: int = 100_000  # for one lock, each with a lease
 
     def key(self, number: int) -> bytes:
-        """Keys with adjacent numbers are far apart."""
+        """Return the key for ``number``. Adjacent numbers give keys that sort far apart."""
         return b"k/%05d/%08d" % (number % self.folders, number)
 
 
 class Costly(NamedTuple):
-    """``status``: the expected one. A request that is rejected by mistake would cost nothing."""
+    """An expensive request and its expected ``status``: an accidental rejection would look cheap."""
 
     name: str
     method: str
@@ -86,27 +86,27 @@ class Costly(NamedTuple):
 
 
 def fill(machine: KvMachine, sizes: Sizes) -> None:
-    """``k/FOLDER/NUMBER``, ``big/NUMBER``, full leases, leases of a key each, a long queue, and services."""
+    """Create ``k/FOLDER/NUMBER``, ``big/NUMBER``, full and single-key leases, a lock queue, and services."""
     seq = 0
 
-    def do(command: bytes) -> None:
+    def apply(command: bytes) -> None:
         nonlocal seq
         seq += 1
         machine.apply(1_000, machine.encode_batch(BatchId("filler", 1, seq, seq), [command]))
 
-    do(bytes([0x92, 3, FEATURE_LEVEL]))
+    apply(bytes([0x92, 3, FEATURE_LEVEL]))
     for start in range(0, sizes.keys, COMMAND):
-        do(encode_puts([(sizes.key(number), VALUE) for number in range(start, start + COMMAND)]))
+        apply(encode_puts([(sizes.key(number), VALUE) for number in range(start, start + COMMAND)]))
     for lease, prefix in _FULL_LEASES.items():
-        do(encode_grant(10**9, lease))
+        apply(encode_grant(10**9, lease))
         for start in range(0, LEASE_KEYS, 100):
             keys = [b"%b%06d" % (prefix, number) for number in range(start, start + 100)]
-            do(encode_txn([], [encode_put(key, VALUE, lease=lease) for key in keys], []))
+            apply(encode_txn([], [encode_put(key, VALUE, lease=lease) for key in keys], []))
         assert machine.store.count_leased_keys(lease) == LEASE_KEYS
-    do(encode_grant(10**9, _LEASE_OF_LOCKS))
+    apply(encode_grant(10**9, _LEASE_OF_LOCKS))
     for start in range(0, LEASE_KEYS, 100):
         keys = [LockId(LOCK, b"many/%d" % number).entry_key(b"1") for number in range(start, start + 100)]
-        do(encode_txn([], [encode_put(key, b"", lease=_LEASE_OF_LOCKS) for key in keys], []))
+        apply(encode_txn([], [encode_put(key, b"", lease=_LEASE_OF_LOCKS) for key in keys], []))
     instance = msgspec.json.encode({"address": "a", "meta": [[]] * 140})
     for prefix, count, value in (
         (b"ttl/", sizes.leases, b""),
@@ -115,14 +115,14 @@ def fill(machine: KvMachine, sizes: Sizes) -> None:
     ):
         for start in range(0, count, 100):
             keys = [b"%b%d" % (prefix, number) for number in range(start, start + 100)]
-            do(encode_batch_of([encode_put(key, value, ttl_ms=10**9) for key in keys]))
+            apply(encode_batch_of([encode_put(key, value, ttl_ms=10**9) for key in keys]))
     for start in range(0, DELETE_PAGE_KEYS, 100):
-        do(encode_puts([(b"longer/%4000d" % number, b"") for number in range(start, start + 100)]))
+        apply(encode_puts([(b"longer/%4000d" % number, b"") for number in range(start, start + 100)]))
     for number in range(sizes.services):
-        do(encode_put(LockId(SERVICE, b"s%d" % number).entry_key(b"1"), b'{"address": "a", "meta": null}'))
+        apply(encode_put(LockId(SERVICE, b"s%d" % number).entry_key(b"1"), b'{"address": "a", "meta": null}'))
     for number in range(sizes.large_values):
-        do(encode_put(b"big/%d" % number, b"\n" * (1 << 20)))  # JSON must escape each byte
-    do(encode_delete_range(b"k/00000/", b"k/00000/00000100"))
+        apply(encode_put(b"big/%d" % number, b"\n" * (1 << 20)))  # JSON must escape each byte
+    apply(encode_delete_range(b"k/00000/", b"k/00000/00000100"))
     assert (
         len(machine.leases)
         == sizes.leases + sizes.waiters + MAX_INSTANCES_PER_SERVICE + len(_FULL_LEASES) + 1
@@ -130,7 +130,7 @@ def fill(machine: KvMachine, sizes: Sizes) -> None:
 
 
 def each(sizes: Sizes, revision: int) -> Iterator[Costly]:
-    """Of the REST API, in the order in which they must be sent. ``revision``: the current one."""
+    """Yield the REST API requests in the order in which to send them. ``revision`` is the current one."""
     for start in range(0, sizes.changes, BATCH):
         keys = [sizes.key(number).decode() for number in range(start, start + BATCH)]
         yield _post(
@@ -138,8 +138,8 @@ def each(sizes: Sizes, revision: int) -> Iterator[Costly]:
         )
     yield from _reads(revision)
     key = {"key": _text(b"then")}
-    both = [{"request_put": key}, {"request_range": key | {"revision": revision}}]
-    yield _post("etcd's txn that writes, and reads then", "/v3/kv/txn", success=both)
+    put_and_range = [{"request_put": key}, {"request_range": key | {"revision": revision}}]
+    yield _post("etcd's txn that writes, and reads then", "/v3/kv/txn", success=put_and_range)
     for name, operations in _batches():
         yield _post(f"batch of {name}", "/v1/batch", ops=operations)
     yield from _transactions(sizes)
@@ -232,7 +232,7 @@ def _transactions(sizes: Sizes) -> Iterator[Costly]:
 
 
 def of_etcd(sizes: Sizes, transport: str) -> Iterator[Costly]:
-    """Of etcd's API, as JSON. ``transport``: "json" or "grpc"; each changes other keys."""
+    """Yield the etcd API requests as JSON. Each ``transport`` ("json" or "grpc") changes different keys."""
 
     def call(name: str, path: str, **fields: Any) -> Costly:
         return _post(f"{transport}: {name}", f"/v3/{path}", **fields)
@@ -252,16 +252,21 @@ def of_etcd(sizes: Sizes, transport: str) -> Iterator[Costly]:
     yield call("put a large value", "kv/put", **put(b"large", 1_570_000))
     gets = [{"request_range": {"key": _text(sizes.key(n))}} for n in range(LIMITS.max_txn_operations)]
     yield call("txn of gets", "kv/txn", success=gets)
-    for name, most, size_bytes in (("puts", _PUTS, 1), ("large puts", _LARGE_PUTS, 1_550_000 // _LARGE_PUTS)):
-        puts = [{"request_put": put(b"%b/%d" % (sizes.key(n), size_bytes), size_bytes)} for n in range(most)]
+    for name, count, size_bytes in (
+        ("puts", _PUTS, 1),
+        ("large puts", _LARGE_PUTS, 1_550_000 // _LARGE_PUTS),
+    ):
+        puts = [{"request_put": put(b"%b/%d" % (sizes.key(n), size_bytes), size_bytes)} for n in range(count)]
         yield call(f"txn of {name}", "kv/txn", success=puts)
     rows = (SHORT_COMMAND_COST - 2 * RANGE_COST - 4 * OPERATION_COST) // (ROW_VISIT_COST + ROW_FETCH_COST)
-    ranged = {"request_range": _prefix(b"ttl/") | {"limit": rows}}
-    yield call("txn that writes and reads", "kv/txn", success=[{"request_put": put(b"one", 1)}, ranged])
+    range_operation = {"request_range": _prefix(b"ttl/") | {"limit": rows}}
+    yield call(
+        "txn that writes and reads", "kv/txn", success=[{"request_put": put(b"one", 1)}, range_operation]
+    )
     yield call("delete a prefix", "kv/deleterange", **_prefix(b"k/001%d" % is_json))
     first, *_, end = sorted(b"ttl/%d" % n for n in range(sizes.leases))[is_json * _DELETED :][: _DELETED + 1]
-    whole = {"key": _text(first), "range_end": _text(end)}
-    yield call("delete in one revision", "kv/deleterange", **whole)
+    key_range = {"key": _text(first), "range_end": _text(end)}
+    yield call("delete in one revision", "kv/deleterange", **key_range)
     yield call("delete and return", "kv/deleterange", **_prefix(b"k/002%d" % is_json), prev_kv=True)
     yield call("a lease", "lease/timetolive", ID=8 if is_json else 9, keys=True)
     yield call("hash", "maintenance/hashkv")
@@ -270,9 +275,9 @@ def of_etcd(sizes: Sizes, transport: str) -> Iterator[Costly]:
 
 
 def at_the_end() -> Iterator[Costly]:
-    """These free much memory."""
+    """Yield the requests to send last, which free a lot of memory."""
     yield Costly("delete large values", "DELETE", "/v1/kv?prefix=big/")
-    for start in range(0, MAX_CHANGES + 2 * BATCH, BATCH):  # they displace the deletion from the history
+    for start in range(0, MAX_CHANGES + 2 * BATCH, BATCH):  # evict the deletion from the history
         puts = [{"put": {"key": f"last/{number}", "value": ""}} for number in range(start, start + BATCH)]
         yield _post("batch after deleting large values", "/v1/batch", ops=puts)
 

@@ -1,4 +1,4 @@
-"""Chromium, and the playground's process: for these tests and for ``scripts/bench dashboard``."""
+"""Chromium and playground helpers, for the dashboard tests and ``scripts/bench dashboard``."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def chromium() -> Iterator[Browser]:
 
 @contextmanager
 def playground(*options: str) -> Iterator[str]:
-    """The address of its page."""
+    """Run the playground in a subprocess, and yield its URL."""
     command = [*PROGRAM, "playground", "--no-open", f"--port={reserve_ports(10)[0]}", *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -38,11 +38,11 @@ def playground(*options: str) -> Iterator[str]:
 
 
 def click(page: Page, name: str) -> None:
-    """A button or a link. NB: not with the mouse, which misses if the page moves between down and up."""
+    """Click a button or link by script: the mouse misses if the page moves between press and release."""
     control = page.get_by_role("button", name=name, exact=True).or_(
         page.get_by_role("link", name=name, exact=True)
     )
-    control.click(trial=True)  # it is visible, enabled, and not covered
+    control.click(trial=True)  # wait until visible, enabled and not covered
     control.evaluate("(control) => (control.focus(), control.click())")
 
 
@@ -51,7 +51,7 @@ def see(page: Page, text: str) -> None:
 
 
 def row_of(page: Page, node: str) -> Locator:
-    """In the table of nodes."""
+    """Locate the node's row in the Nodes table."""
     return page.get_by_role("group", name="Nodes").locator(f"tr:has(strong:text-is('{node}'))")
 
 

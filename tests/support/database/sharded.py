@@ -1,4 +1,4 @@
-"""A sharded store in memory: groups with a real state machine and database, and movers between them."""
+"""An in-memory sharded store, with real state machines, databases and shard movers."""
 
 from __future__ import annotations
 
@@ -29,12 +29,13 @@ _MAX_ROUNDS = 2_000
 
 class Backup(NamedTuple):
     chunks: list[bytes]
-    clusters: list[str]  # that it is from, and the ancestors
+    clusters: list[str]  # IDs of the source cluster and its ancestors
 
 
 class Link:
-    """A connection to the cluster at an address. ``fails`` decides before and after each call whether it is
-    lost.
+    """A connection to the cluster at an address.
+
+    Before and after each call, the store's ``fails`` callback decides whether the connection is lost.
     """
 
     def __init__(self, store: ShardedStore, address: str, identity: GroupIdentity | None) -> None:
@@ -61,19 +62,19 @@ class Link:
 
 
 class ShardedStore:
-    """``services`` and ``admins``: by address, which at first is the group's name."""
+    """A set of groups. ``services`` and ``admins`` are keyed by address, initially the group's name."""
 
     def __init__(self, names: Sequence[str] = (HOME_GROUP_NAME, "g2", "g3")) -> None:
         self.services: dict[str, FakeService] = {}
         self.admins: dict[str, ShardAdmin] = {}
         self.fails = lambda: False
-        self.cut_off: set[str] = set()  # addresses that no other group reaches
+        self.cut_off: set[str] = set()  # addresses partitioned from the other groups
         self._restores = 0
         for name in names:
             self.start(name, FakeService(cluster_id=f"cluster of {name}"))
 
     def start(self, address: str, service: FakeService) -> None:
-        """Run a cluster at ``address``, instead of the one that may be there."""
+        """Run a cluster at ``address``, replacing any existing one."""
         pytest.MonkeyPatch().setattr(service, "client_url", lambda node: address)
         service.status_report = {"members": [service.node_id]}
         self.services[address] = service
@@ -92,10 +93,10 @@ class ShardedStore:
         """Start a new cluster from a backup."""
         machine = KvMachine()
         self._restores = self._restores + 1
-        restoring = machine.create_restorer()
+        restorer = machine.create_restorer()
         for chunk in convert_for_new_cluster(backup.chunks, self._restores * 1_000_000):
-            restoring.feed(chunk)
-        restoring.finish()
+            restorer.feed(chunk)
+        restorer.finish()
         cluster_id = f"restored cluster {self._restores}"
         self.start(
             address, FakeService(machine=machine, cluster_id=cluster_id, previous_cluster_ids=backup.clusters)
@@ -109,12 +110,12 @@ class ShardedStore:
         return asyncio.get_running_loop().time() + 60
 
     async def begin(self) -> None:
-        """All groups join, and the home cluster owns all shards."""
+        """Add all groups to the home cluster, which initially owns all shards."""
         for name in list(self.services)[1:]:
             await self.admins[HOME_GROUP_NAME].add_group(name, [name], self.deadline)
 
     def mover(self, home: str = HOME_GROUP_NAME) -> ShardMover:
-        """``home``: its address. Calls to it can be lost, too."""
+        """Create a mover for the home cluster at address ``home``. Calls to that cluster can fail too."""
         admin = self.admins[home]
         return ShardMover(
             lambda: admin.get_group_clients() | {HOME_GROUP_NAME: GroupClient(Link(self, home, None))},
@@ -129,17 +130,17 @@ class ShardedStore:
         return table
 
     async def settle(self, home: str = HOME_GROUP_NAME) -> None:
-        """Have the mover at this address move what shall move."""
+        """Run the mover at address ``home`` until all pending moves are complete."""
         mover = self.mover(home)
         for _ in range(_MAX_ROUNDS):
             if not await mover.run_round():
                 return
         raise AssertionError(
-            f"shards still move: {[each for each in self.table.owners if each.target_group]}"
+            f"shards still move: {[owner for owner in self.table.owners if owner.target_group]}"
         )
 
     def owners(self, shard: int) -> list[str]:
-        """The groups that serve ``shard``: never more than one."""
+        """Return the groups that serve ``shard``. There must never be more than one."""
         return [
             name
             for name, service in self.services.items()
@@ -152,7 +153,7 @@ class ShardedStore:
             for service in self.services.values()
             if service.machine.shards
         ]
-        assert not any(sum(each) > 1 for each in zip(*serving, strict=True))
+        assert not any(sum(flags) > 1 for flags in zip(*serving, strict=True))
 
     async def get(self, key: bytes) -> Any:
         return await self._where_served(lambda database: database.get(key, deadline=self.deadline))
@@ -165,7 +166,7 @@ class ShardedStore:
         )
 
     async def _where_served(self, call: Callable[[Database], Awaitable[Any]]) -> Any:
-        """Make a call in the group that serves it. Raises ``ShardMoved`` if none does now."""
+        """Run ``call`` in the group that serves it. Raise ``ShardMoved`` if no group currently does."""
         for service in self.services.values():
             try:
                 return await call(service.database)
@@ -182,13 +183,13 @@ async def move(store: ShardedStore, to: str) -> None:
 
 
 def before_each(store: ShardedStore, name: str, method: str, do: Any) -> None:
-    """``await do(*arguments)`` before each call of ``method`` of a group."""
-    own = store.admins[name].rpc_handler
-    call = own.call
+    """Patch group ``name`` to await ``do(*arguments)`` before each RPC to ``method``."""
+    handler = store.admins[name].rpc_handler
+    call = handler.call
 
-    async def changed(called: str, *arguments: Any, deadline: float) -> Any:
+    async def intercept(called: str, *arguments: Any, deadline: float) -> Any:
         if called == method:
             await do(*arguments)
         return await call(called, *arguments, deadline=deadline)
 
-    pytest.MonkeyPatch().setattr(own, "call", changed)
+    pytest.MonkeyPatch().setattr(handler, "call", intercept)

@@ -1,5 +1,7 @@
-"""A node for the tests of locks: a real machine, which may be behind. What happened "elsewhere" is applied
-when it is asked to confirm, or to decide, something. Time is virtual, and is the cluster's too.
+"""A fake node for lock tests, with a real state machine that can lag behind the cluster.
+
+Commands in ``elsewhere`` were committed through other nodes, and are applied at the next proposal or read
+barrier. The loop's virtual time is also the cluster time.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from tests.support.state_machine.encoded import encode_grant, encode_level
 from tests.support.virtual_time import settle
 
 JOB = LockId(LOCK, b"job")
-TIMEOUT_MS = 1_000.0  # of each write and confirmation
+TIMEOUT_MS = 1_000.0  # for each write and read barrier
 
 
 class Table:
@@ -56,7 +58,7 @@ class Table:
         lease: int = self.apply(encode_grant(ttl_ms)).lease
         return lease
 
-    # -- of the service --------------------------------------------------------------------------------------
+    # -- service interface -----------------------------------------------------------------------------------
 
     async def propose(self, command: bytes, deadline: float) -> Any:
         if self.failure is not None:
@@ -74,22 +76,22 @@ class Table:
             raise self.failure
         self.catch_up()
 
-    # -- what the tests ask ----------------------------------------------------------------------------------
+    # -- test helpers ----------------------------------------------------------------------------------------
 
     def acquire(self, *, wait_ms: float = 1e6, lock: LockId = JOB, **fields: Any) -> asyncio.Task[LockEntry]:
-        candidate = AcquireRequest(**fields)
-        return asyncio.create_task(self._acquire(lock, candidate, wait_ms))
+        request = AcquireRequest(**fields)
+        return asyncio.create_task(self._acquire(lock, request, wait_ms))
 
-    async def _acquire(self, lock: LockId, candidate: AcquireRequest, wait_ms: float) -> LockEntry:
-        return await self.locks.acquire(lock, candidate, wait_ms=wait_ms, timeout_ms=TIMEOUT_MS)
+    async def _acquire(self, lock: LockId, request: AcquireRequest, wait_ms: float) -> LockEntry:
+        return await self.locks.acquire(lock, request, wait_ms=wait_ms, timeout_ms=TIMEOUT_MS)
 
     async def release(self, entry: LockEntry, lock: LockId = JOB) -> int:
-        done = await self.locks.release(lock, lease=entry.lease, deadline=inf)
+        result = await self.locks.release(lock, lease=entry.lease, deadline=inf)
         await settle()
-        return done.deleted
+        return result.deleted
 
     def queued(self, lock: LockId = JOB) -> list[int]:
-        """The leases in the lock, in order."""
+        """Return the lease IDs in the lock's queue, in order."""
         return [entry.lease for entry in list(LockQueue(self.machine.store, lock))]
 
 

@@ -1,4 +1,4 @@
-"""A Django project for the tests of the plug-in. It runs in their process, and in those that they start."""
+"""A Django project for the plug-in's tests. It runs in the test process and in subprocesses."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PATIENT = {"TIMEOUT": DEADLINE_S, "RATE_LIMIT_TIMEOUT": DEADLINE_S}
 
 
 def tasks_with(**options: object) -> dict[str, Any]:
-    """The setting ``TASKS``. No lease runs out: a test revokes it instead."""
+    """Build the ``TASKS`` setting. Leases never expire during a test, which revokes them instead."""
     options = {"TTL": "1h", "BACKOFF": 0} | options
     return {"default": {"BACKEND": BACKEND, "QUEUES": ["default", "{mail} ü"], "OPTIONS": options}}
 
@@ -41,7 +41,7 @@ def set_up() -> None:
 
 @contextmanager
 def managing(directory: Path, *commands: str, **more: object) -> Iterator[list[Program]]:
-    """Runs commands of ``manage.py``, each in a process, with ``more`` settings."""
+    """Run each ``manage.py`` command in a subprocess, with the additional settings in ``more``."""
     lines = [f"{name} = {value!r}\n" for name, value in (SETTINGS | more).items()]
     (directory / "site_settings.py").write_text("".join(lines), encoding="utf-8")
     environment = {"PYTHONPATH": f"{directory}:{ROOT}", "DJANGO_SETTINGS_MODULE": "site_settings"}

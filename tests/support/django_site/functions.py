@@ -1,4 +1,4 @@
-"""What schedules call in Django 5.2, which has no tasks."""
+"""Functions for schedules to call in Django 5.2, which has no tasks framework."""
 
 import multiprocessing
 import signal

@@ -1,4 +1,4 @@
-"""The tasks of the tests."""
+"""Django tasks for the plug-in's tests."""
 
 import asyncio
 import os
@@ -29,7 +29,7 @@ async def double(number: int) -> int:
 
 @task(takes_context=True)
 def count(context: TaskContext, group: str = "ticks") -> int:
-    """Counts its own runs. Returns its place among all runs."""
+    """Count the runs of this task ID, and return this run's position among all runs."""
     client.increment(f"{group}/{context.task_result.id}")
     return client.increment("place").value
 

@@ -1,4 +1,4 @@
-"""Sends the same gRPC calls to raftkv and to etcd, and compares what they answer."""
+"""A differential test harness that sends the same gRPC calls to raftkv and etcd and compares responses."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ class _Short(reprlib.Repr):
 
 
 _SHORT = _Short()
-_SHORT.maxlevel, _SHORT.maxdict, _SHORT.maxstring, _SHORT.maxother = 12, 20, 200, 400
+_SHORT.maxlevel = 12
+_SHORT.maxdict = 20
+_SHORT.maxstring = 200
+_SHORT.maxother = 400
 
 
 class Failure(NamedTuple):
@@ -40,32 +43,34 @@ class Failure(NamedTuple):
 
 
 def fields_of(message: Any) -> Any:
-    """A message as dicts and lists, without the fields that differ between any two clusters or releases."""
+    """Convert a message to dicts and lists, omitting fields that vary between clusters or releases."""
     if not hasattr(message, "ListFields"):
         return message
     return {
-        field.name: [fields_of(each) for each in value] if field.is_repeated else fields_of(value)
+        field.name: [fields_of(item) for item in value] if field.is_repeated else fields_of(value)
         for field, value in message.ListFields()
         if field.name not in _OWN_FIELDS
     }
 
 
 def require_equal(ours: Any, theirs: Any, where: str) -> None:
-    """Show only the first difference: responses can have megabytes."""
+    """Assert equality. Report only the first difference, because responses can be megabytes long."""
     if ours == theirs:
         return
     if type(ours) is type(theirs) is dict and ours.keys() == theirs.keys():
         for name in ours:
             require_equal(ours[name], theirs[name], f"{where}.{name}")
     if type(ours) is type(theirs) is list and len(ours) == len(theirs):
-        for at, pair in enumerate(zip(ours, theirs, strict=True)):
-            require_equal(*pair, f"{where}[{at}]")
+        for index, pair in enumerate(zip(ours, theirs, strict=True)):
+            require_equal(*pair, f"{where}[{index}]")
     raise AssertionError(f"{where}\nraftkv: {_SHORT.repr(ours)}\netcd:   {_SHORT.repr(theirs)}")
 
 
 class WatchStream:
-    """``received``: by watch, the events of each revision, and the other messages. So it doesn't matter how
-    many revisions a message has, but a revision that is divided without ``fragment`` is a difference.
+    """A gRPC watch stream that normalizes its responses for comparison.
+
+    ``received`` maps each watch ID to its events, grouped by revision, and its other messages. The number of
+    revisions per message therefore doesn't matter, but splitting a revision without ``fragment`` does.
     """
 
     def __init__(self, rpc: Grpc, *, is_etcd: bool = False) -> None:
@@ -96,9 +101,10 @@ class WatchStream:
         self._requests.put(self._request(**request).SerializeToString())
 
     def flush(self) -> None:
-        """Takes all events that raftkv has.
+        """Receive all of raftkv's pending events.
 
-        A progress request has no answer while a watch is in the future, so a rejected request marks the end.
+        A progress request gets no response while a watch starts at a future revision, so a rejected request
+        marks the end.
         """
         self.send(progress_request={})
         self.send(create_request={"key": b"k" * 10_000})
@@ -106,7 +112,7 @@ class WatchStream:
             pass
 
     def receive(self) -> bool:
-        """Take one message. Returns False if it answers the last request of ``flush``."""
+        """Receive one message. Return False if it is the response to the end marker of ``flush``."""
         message = self._responses.get(timeout=DEADLINE_S)
         if isinstance(message, Exception):
             raise message
@@ -126,7 +132,7 @@ class WatchStream:
 
 
 class Side:
-    """The client of one server."""
+    """A client for one of the two servers being compared."""
 
     def __init__(self, server: Server, closing: ExitStack) -> None:
         self.server = server
@@ -139,7 +145,7 @@ class Side:
         return self.rpc
 
     def call(self, name: str, request: Fields, user: str = "root") -> Any:
-        """The response's fields, or a ``Failure``."""
+        """Call a method, and return the normalized response fields or a ``Failure``."""
         try:
             response = self.of("" if name == "Authenticate" else user)(name, **request)
         except grpc.RpcError as error:
@@ -157,7 +163,7 @@ class Side:
 
 
 class Both:
-    """A node of raftkv and one of etcd, with their default limits."""
+    """A raftkv node and an etcd node, with their default limits."""
 
     def __init__(self, cluster: LocalCluster, etcd_directory: Path, running: ExitStack) -> None:
         self.revision = 1
@@ -174,7 +180,7 @@ class Both:
         self._running.callback(self.close_watches)
 
     def restart(self, *, from_snapshot: bool) -> None:
-        """Kill raftkv, and stop etcd. Afterwards, clients have no tokens and no watches."""
+        """Kill raftkv, stop etcd, and restart both. Clients lose their tokens and watches."""
         if from_snapshot:
             admin = {"user": "root", "password": PASSWORD} if self.ours.tokens else {}
             with self._cluster.client(**admin) as client:
@@ -185,7 +191,7 @@ class Both:
         self._connect()
 
     def call(self, name: str, request: Fields, user: str = "root") -> Fields | None:
-        """The response that both gave; None if both failed in the same way."""
+        """Call both servers and return their common response, or None if both failed identically."""
         print(user, name, _SHORT.repr(request))  # pytest shows the sequence after a failure
         ours, theirs = (side.call(name, request, user) for side in (self.ours, self.theirs))
         require_equal(ours, theirs, name)
@@ -208,19 +214,22 @@ class Both:
         self.compare_watches()
 
     def compare_watches(self) -> None:
-        """Only raftkv can say that it has sent everything: in etcd 3.5.1, progress may overtake events. So
-        this waits until etcd has sent as much. If etcd sends more, the next comparison fails.
+        """Check that both servers have sent the same watch responses.
+
+        Only raftkv can confirm that it has sent everything: in etcd 3.5.1, progress notifications may
+        overtake events. So wait until etcd has sent as much. If etcd sends more, the next comparison fails.
         """
         for user, (ours, theirs) in self._streams.items():
             ours.flush()
             for watch, received in ours.received.items():
-                for at, each in enumerate(received):
+                for index, actual in enumerate(received):
                     while (
-                        len(theirs.received[watch]) <= at and theirs.received.keys() <= ours.received.keys()
+                        len(theirs.received[watch]) <= index
+                        and theirs.received.keys() <= ours.received.keys()
                     ):
                         theirs.receive()
-                    for its in theirs.received[watch][at : at + 1]:
-                        require_equal(each, its, f"watch {watch} of {user}")
+                    for expected in theirs.received[watch][index : index + 1]:
+                        require_equal(actual, expected, f"watch {watch} of {user}")
             require_equal(dict(ours.received), dict(theirs.received), f"watches of {user}")
             ours.received.clear()
             theirs.received.clear()

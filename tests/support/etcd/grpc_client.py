@@ -1,4 +1,4 @@
-"""A client over grpcio, which shares no HTTP/2 code with the server."""
+"""An etcd client built on grpcio, which shares no HTTP/2 code with the server."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ from raftkv.etcd.api.calls import GRPC_METHODS
 from raftkv.etcd.formats.messages import get_message_class
 from tests.support.waiting import DEADLINE_S
 
-METHODS = {path.decode().rpartition("/")[2]: each for path, each in GRPC_METHODS.items() if not each.is_probe}
+METHODS = {
+    path.decode().rpartition("/")[2]: method for path, method in GRPC_METHODS.items() if not method.is_probe
+}
 _PHYSICAL = b"\x10\x01"  # a field that raftkv doesn't declare: etcd responds when its compaction is complete
 
 
 def message_types(name: str) -> tuple[str, Any, Any]:
-    """The path of one of etcd's methods, such as "Put", and the classes of its request and response."""
+    """Return the path, request class and response class of an etcd method, such as "Put"."""
     method = METHODS[name]
     return method.grpc_path, get_message_class(method.request_type), get_message_class(method.response_type)
 
@@ -31,9 +33,11 @@ class Grpc:
 
     def stream(self, name: str, *requests: dict[str, Any]) -> Any:
         path, request, response = message_types(name)
-        sent = [request(**each).SerializeToString() + _PHYSICAL * (name == "Compact") for each in requests]
+        payloads = [
+            request(**fields).SerializeToString() + _PHYSICAL * (name == "Compact") for fields in requests
+        ]
         call = self.channel.stream_stream(path, None, response.FromString)
-        return call(iter(sent), timeout=DEADLINE_S, metadata=list(self.metadata.items()))
+        return call(iter(payloads), timeout=DEADLINE_S, metadata=list(self.metadata.items()))
 
     def __call__(self, name: str, /, **request: Any) -> Any:
         (response,) = self.stream(name, request)

@@ -1,4 +1,4 @@
-"""gRPC calls as raw HTTP/2, for what a client library wouldn't do."""
+"""gRPC calls over raw HTTP/2, for behavior that a client library wouldn't produce."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def new_client() -> ngh2.Connection:
 
 
 def begin_call(client: ngh2.Connection, name: str, **headers: str) -> int:
-    """Send the headers for a method such as "Put". Returns the id of the stream."""
+    """Send the headers for a method such as "Put", and return the stream ID."""
     head = {":method": "POST", ":scheme": "http", ":authority": "x", ":path": METHODS[name].grpc_path}
     head |= {"content-type": "application/grpc", **headers}
     return client.send_request([(field.encode(), value.encode()) for field, value in head.items()])
@@ -27,7 +27,7 @@ def begin_call(client: ngh2.Connection, name: str, **headers: str) -> int:
 
 @contextmanager
 def open_streams(node: RestNode, name: str, count: int, data: bytes) -> Iterator[Any]:
-    """A socket with ``count`` calls, each of which has sent ``data`` and nothing else."""
+    """Yield a socket with ``count`` open calls, each of which has sent only ``data``."""
     client = new_client()
     for _ in range(count):
         client.send_data(begin_call(client, name), data)

@@ -1,4 +1,4 @@
-"""Run ``raftkv import``, and compare the copy with its source."""
+"""Helpers to run ``raftkv import`` and compare the copy with its source."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ def revision_of(server: Server) -> int:
 
 
 def content(server: Server) -> tuple[object, ...]:
-    leases = sorted(each["ID"] for each in server.call("lease/leases").get("leases", ()))
-    ttls = [server.call("lease/timetolive", ID=each)["grantedTTL"] for each in leases]
+    leases = sorted(lease["ID"] for lease in server.call("lease/leases").get("leases", ()))
+    ttls = [server.call("lease/timetolive", ID=lease_id)["grantedTTL"] for lease_id in leases]
     return server.hash(), leases, ttls, hash(server.send("kv/range", ALL))
 
 

@@ -1,4 +1,4 @@
-"""A node for tests of etcd's API, whose service answers at once."""
+"""A node for etcd API tests, whose fake service responds immediately."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.virtual_time import MemoryLoop
 
 @contextmanager
 def etcd_node(loop: MemoryLoop | LoopThread, **limits: Any) -> Iterator[RestNode]:
-    """Afterwards, all memory and watches must be free again, and no error may have been logged."""
+    """Yield a node. On exit, check that all memory and watches are released and no error was logged."""
     node = RestNode(loop, replace(LIMITS, max_request_bytes=3 << 19, **limits))
     node.service.status_report = FOLLOWER_STATUS | {"learners": []}
     pytest.MonkeyPatch().setattr(

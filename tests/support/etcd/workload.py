@@ -12,7 +12,7 @@ _TARGETS = ("version", "create_revision", "mod_revision", "value", "lease")
 
 
 class Workload:
-    """Set ``revision`` to the store's."""
+    """A random request generator. The caller keeps ``revision`` equal to the store's revision."""
 
     def __init__(self, seed: int, leases: tuple[int, ...] = LEASES) -> None:
         self.leases = leases
@@ -58,27 +58,29 @@ class Workload:
         }
 
     def _delete(self) -> dict[str, Any]:
-        """NB: with an open end, etcd doesn't notice that a transaction also puts one of the keys."""
+        """Build a bounded delete: etcd doesn't detect that an open-ended one overlaps a transaction's put."""
         return self._span(KEYS) | self._some(0.5, prev_kv=True)
 
     def _range(self) -> dict[str, Any]:
-        number = self.random.randrange
+        randrange = self.random.randrange
         bounds = {
-            f"{side}_{of}_revision": self._revision() for side in ("min", "max") for of in ("mod", "create")
+            f"{side}_{field}_revision": self._revision()
+            for side in ("min", "max")
+            for field in ("mod", "create")
         }
         return {
             **self._span(),
-            **self._some(0.5, limit=number(-1, 4), sort_order=number(3), sort_target=number(5)),
+            **self._some(0.5, limit=randrange(-1, 4), sort_order=randrange(3), sort_target=randrange(5)),
             **self._some(
                 0.12, revision=self._revision(), keys_only=True, count_only=True, serializable=True, **bounds
             ),
         }
 
     def _compare(self) -> dict[str, Any]:
-        number = self.random.randrange
+        randrange = self.random.randrange
         target = self.random.randrange(5)
         operands = (
-            number(3),
+            randrange(3),
             self._revision(),
             self._revision(),
             self._value(),
@@ -87,14 +89,14 @@ class Workload:
         return {
             **self._span(),
             "target": target,
-            "result": number(4),
+            "result": randrange(4),
             **self._some(0.7, **{_TARGETS[target]: operands[target]}),
         }
 
     def _txn(self, depth: int = 0) -> dict[str, Any]:
         def branch() -> list[dict[str, Any]]:
             kinds = [("put", self._put)] * 3 + [("range", self._range)] * 2
-            # NB: nor does it notice a put and a later deletion in two nested transactions.
+            # NB: etcd doesn't detect that a put overlaps a later delete in another nested transaction.
             kinds += [("delete_range", self._delete)] * (not depth) + [
                 ("txn", lambda: self._txn(depth + 1))
             ] * (depth < 2)

@@ -1,4 +1,4 @@
-"""Starts the programs of ``examples/`` and the servers around them, and sends them requests."""
+"""Helpers that run the programs in ``examples/`` and their supporting servers, and send them requests."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ EXAMPLES = Path(__file__).parents[3] / "examples"
 DJANGO_APP = EXAMPLES.parent / "tools/e2e/clients/django_app.py"
 PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin"])
 TROUBLE = re.compile(r"ERROR|CRITICAL|Traceback|Fatal Python error|Exception ignored|was sent SIG|Monkey")
-# The programs run with time limits that a busy machine can't exceed. Tests end leases with ``Site.expire``.
+# Timeouts that even a busy machine won't exceed. Tests expire leases with ``Site.expire``.
 PATIENT = {
     "Client()": f"Client(timeout={DEADLINE_S})",
     "ttl=5": 'ttl="1h"',
@@ -49,14 +49,15 @@ def needs(program: str) -> pytest.MarkDecorator:
 
 
 def patient(example: Path) -> str:
+    """Return the example's source with longer timeouts and TTLs."""
     text = example.read_text()
-    for limit, endless in PATIENT.items():
-        text = text.replace(limit, endless)
+    for original, replacement in PATIENT.items():
+        text = text.replace(original, replacement)
     return text
 
 
 class Program:
-    """A process and its children. They append to one log, so its lines are in the order of the events."""
+    """A process and its children. They append to a shared log, so its lines are in chronological order."""
 
     def __init__(self, command: str, log: Path, environment: dict[str, str]) -> None:
         self.command = command
@@ -84,7 +85,7 @@ class Program:
         await until(lambda: len(set(self.find(pattern))) >= times, f"{self.command} logs {pattern!r}")
 
     async def stop(self) -> None:
-        """SIGTERM. No process may crash, stay behind, or have logged an error."""
+        """Send SIGTERM, and check that the program exits cleanly without having logged an error."""
         self.process.terminate()
         await until(lambda: self.process.poll() is not None, f"{self.command} ends")
         assert self.process.returncode == 0
@@ -123,15 +124,15 @@ class Site:
         return self.programs[-1]
 
     async def expire(self, pid: int, *holders: Holder | None) -> None:
-        """End the leases of those ``holders`` that belong to the dead process ``pid``, as their TTL would."""
+        """Simulate TTL expiry by revoking the leases of the ``holders`` in the dead process ``pid``."""
         for holder in holders:
             if holder is not None and b"process %d on " % pid in holder.value:
                 await self.client.revoke(holder.lease)
 
     async def start_nginx(self, instead: str = "", *, compresses: bool = False) -> None:
-        """With the example's configuration, in which only the ports are replaced.
+        """Start nginx with the example's configuration, replacing only the ports.
 
-        A server at the URL ``instead`` takes the place of all nodes.
+        If ``instead`` is given, the server at that URL replaces all nodes.
         """
         directory = self.cluster.directory
         text = (EXAMPLES / "nginx.conf").read_text()
@@ -146,22 +147,22 @@ class Site:
         await self.serves("/raftkv/readyz")
 
     async def get(self, path: str) -> tuple[int, str]:
-        """The status and the body of nginx's response."""
+        """Send a GET request through nginx, and return the status and body."""
         async with self.cluster.session.get(self.url + path) as response:
             return response.status, await response.text()
 
     async def serves(self, path: str, text: str = "") -> None:
-        async def does() -> bool:
+        async def is_serving() -> bool:
             with suppress(aiohttp.ClientConnectorError):
                 status, body = await self.get(path)
                 return status == 200 and text in body
             return False
 
-        await until(does, f"{path} has {text!r}")
+        await until(is_serving, f"{path} has {text!r}")
 
     @asynccontextmanager
     async def visitors(self, *paths: str) -> AsyncIterator[Counter[int]]:
-        """One for each path, which requests it again and again. Yields the counts of the statuses."""
+        """Request each path in a loop, concurrently. Yield a counter of the response statuses."""
         statuses = Counter[int]()
         has_ended = False
 
@@ -177,18 +178,19 @@ class Site:
             has_ended = True
 
     async def kill_nodes(self, progress: Callable[[], int], step: int) -> None:
-        """Kill the leader, and then the other nodes, one at a time. Before and after each kill, ``progress``
-        must grow by ``step``.
+        """Kill and restart each node in turn, starting with the leader.
+
+        ``progress`` must grow by ``step`` before the first kill and while each node is down.
         """
 
-        async def goes_on(when: str) -> None:
+        async def wait_for_progress(when: str) -> None:
             target = progress() + step
             await self.cluster.until(lambda: progress() >= target, f"progress {when}")
 
         leader = await self.cluster.leader()
-        await goes_on("at first")
+        await wait_for_progress("at first")
         for node in (leader, *self.cluster.others(leader)):
             node.kill()
-            await goes_on(f"without {node.name}")
+            await wait_for_progress(f"without {node.name}")
             node.start()
             await self.cluster.caught_up(node)

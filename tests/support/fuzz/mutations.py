@@ -1,10 +1,10 @@
-"""Sound bytes made unsound: bits flipped, parts cut, doubled, swapped and inserted, lengths that lie."""
+"""A Hypothesis strategy that corrupts valid bytes by flipping bits and by editing byte ranges."""
 
 from __future__ import annotations
 
 from hypothesis import strategies as st
 
-# What makes decoders trip: large lengths, nesting, extensions, ends of ranges, halves of characters.
+# Edge cases for decoders: huge lengths, deep nesting, extensions, extreme values and truncated UTF-8.
 NASTY = (
     b"\xdd\xff\xff\xff\xff",  # msgpack: an array, a map, bytes, text and an extension of 4 GiB
     b"\xdf\xff\xff\xff\xff",
@@ -16,7 +16,7 @@ NASTY = (
     b"\x81\xa0" * 40,
     b"\xd6\xff\x00\x00\x00\x00",  # a timestamp
     b"\xc1",
-    b"\xcb\x7f\xf8\x00\x00\x00\x00\x00\x00",  # not a number
+    b"\xcb\x7f\xf8\x00\x00\x00\x00\x00\x00",  # NaN
     b"\xcb\xff\xf0\x00\x00\x00\x00\x00\x00",
     b"\xcf\xff\xff\xff\xff\xff\xff\xff\xff",
     b"\xd3\x80\x00\x00\x00\x00\x00\x00\x00",
@@ -30,7 +30,7 @@ NASTY = (
 
 @st.composite
 def mutated(draw: st.DrawFn, sound: st.SearchStrategy[bytes], most: int = 4) -> bytes:
-    """``sound`` bytes with 1 to ``most`` changes."""
+    """Draw valid bytes from ``sound``, and apply 1 to ``most`` mutations."""
     data = bytearray(draw(sound))
     for _ in range(draw(st.integers(1, most))):
         start = draw(st.integers(0, len(data)))

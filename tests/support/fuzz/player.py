@@ -1,4 +1,7 @@
-"""One real replica among peers that say anything. Its disk is instant; what it sends goes nowhere."""
+"""A harness that feeds arbitrary peer messages to one real replica.
+
+Disk writes complete immediately. Outgoing messages are checked and then discarded.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ LIMITS = ReplicaLimits(max_waiting_requests=20)
 
 
 def batch(node: str, incarnation: int, seq: int, commands: int = 1) -> bytes:
-    """An encoded batch of puts under any name."""
+    """Encode a batch of puts with an arbitrary batch ID."""
     return encode_batch(BatchId(node, incarnation, seq, 1), [encode_put(b"k", b"v")] * commands)
 
 
@@ -42,7 +45,7 @@ def entry(index: int, term: int, data: bytes | None = None) -> Entry:
 
 
 class Player:
-    """``n1`` of three, in term 3 behind a log of 4 entries of terms 1, 1, 2 and 3."""
+    """Replica ``n1`` of a three-node cluster. It starts in term 3, with entries of terms 1, 1, 2 and 3."""
 
     def __init__(self) -> None:
         self.now_ms = 1000.0
@@ -58,7 +61,7 @@ class Player:
             now_ms=self.now_ms,
             hard_state=HardState(Term(3), None),
             log=log,
-            election=PaxosElection,  # it hears what a Raft candidate does, and more
+            election=PaxosElection,  # handles a superset of a Raft candidate's messages
         )
         self.replica = Replica(node, self.machine, incarnation=5, limits=LIMITS)
 
@@ -67,19 +70,19 @@ class Player:
         return self.replica.node
 
     def hear(self, message: m.Message, term: int | None = None, sender: str = "n2") -> None:
-        """``message`` from a peer, of ``term`` or else our own, and the turn that follows."""
-        at = self.node.current_term if term is None else Term(term)
+        """Deliver ``message`` from a peer, and run a turn. ``term`` defaults to the replica's term."""
+        message_term = self.node.current_term if term is None else Term(term)
         self.replica.set_time(self.now_ms)
-        self.replica.step(m.Envelope(NodeId(sender), ME, at, message))
+        self.replica.step(m.Envelope(NodeId(sender), ME, message_term, message))
         self.turn()
 
     def turn(self) -> None:
-        """One turn, and all that follows from it without the others. What must hold after each is checked."""
+        """Run turns until the replica is idle, and check the invariants after each turn."""
         while True:
             self.replica.tick(self.now_ms)
             ready = self.replica.take_ready()
-            for ticket, answer in self.replica.apply(ready):
-                self.answers.setdefault(ticket, []).append(answer)
+            for ticket, result in self.replica.apply(ready):
+                self.answers.setdefault(ticket, []).append(result)
             if ready.write is not None:
                 self.replica.node.on_persisted(ready.write_id)
             self._check(*ready.messages, *ready.messages_after_persist)
@@ -92,7 +95,7 @@ class Player:
         assert self.replica.last_applied <= node.commit_index
         self.commit_index = node.commit_index
         assert self.replica.pending_counts["commands"] <= LIMITS.max_waiting_requests
-        assert all(len(answers) == 1 for answers in self.answers.values())
+        assert all(len(results) == 1 for results in self.answers.values())
         if node.current_term < MAX_NUMBER and node.log.last_time_ms <= MAX_NUMBER:
             assert decode_envelopes(encode_envelopes(sent)) == list(sent), "what peers would refuse"
 
@@ -118,18 +121,18 @@ class Player:
         self.turn()
 
     def follow(self) -> None:
-        """``n2`` leads, and has told us that the first two entries are committed."""
+        """Become a follower of ``n2``, which reports that the first two entries are committed."""
         self.hear(m.Heartbeat(Index(2), Index(4), 1))
         assert self.node.leader == "n2"
 
     def stand(self) -> None:
-        """Ask for votes."""
+        """Become a candidate by timing out and winning the pre-vote."""
         self.wait(700)
         self.hear(m.PreVoteReply(Term(self.node.current_term + 1), True))
         assert isinstance(self.node.role, Candidate)
 
     def lead(self) -> None:
-        """Win an election with ``n2``'s vote; nothing of the new term is committed yet."""
+        """Win an election with ``n2``'s vote. No entry of the new term is committed yet."""
         self.stand()
         self.hear(m.RequestVoteReply(True))
         assert isinstance(self.node.role, Leader)

@@ -1,4 +1,4 @@
-"""Chooses the faults of simulated programs."""
+"""Helpers that control which faults are injected into simulated programs."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from raftkv.testing import simulate
 without_faults = simulate(replay="0:none", duration=4)
 
 
-def only(monkeypatch: pytest.MonkeyPatch, occasion: str, kind: str) -> None:
-    """Each seed has one fault, at the first such occasion."""
-    monkeypatch.setattr(faults, "_FAULTS_BY_TRIGGER", {occasion: (kind,)})
+def only(monkeypatch: pytest.MonkeyPatch, trigger: str, kind: str) -> None:
+    """Inject a single fault of type ``kind`` per seed, at the first occurrence of ``trigger``."""
+    monkeypatch.setattr(faults, "_FAULTS_BY_TRIGGER", {trigger: (kind,)})
     monkeypatch.setattr(faults, "_DEPLOY_TRIGGERS", ())
     monkeypatch.setattr(faults, "_BALANCER_PROBABILITY", 0)
     monkeypatch.setattr(faults, "_FOREIGN_SERVER_PROBABILITY", 0)

@@ -1,8 +1,7 @@
-"""Real replicas with real machines in one thread: time moves when told to, disks are instant, links are
-queues.
+"""A single-threaded cluster of real replicas and state machines, for testing batches, barriers and deadlines.
 
-The faults of consensus itself are tested in ``tests/unit/consensus``; here it is about batches, barriers and
-deadlines.
+The test advances the clock, disk writes complete immediately, and messages go through a queue. Faults in
+consensus itself are tested in ``tests/unit/consensus``.
 """
 
 from __future__ import annotations
@@ -36,19 +35,19 @@ from tests.support.state_machine.encoded import encode_put
 Snapshot = tuple[SnapshotMeta, tuple[bytes, ...]]
 
 
-def feed(restoring: SnapshotRestorer, chunks: Iterable[bytes]) -> SnapshotRestorer:
+def feed(restorer: SnapshotRestorer, chunks: Iterable[bytes]) -> SnapshotRestorer:
     for chunk in chunks:
-        restoring.feed(chunk)
-    return restoring
+        restorer.feed(chunk)
+    return restorer
 
 
 class Server:
-    """A replica, its disk, and what its clients were answered: ticket -> results in order of arrival."""
+    """A replica with an in-memory disk. ``answers`` maps each ticket to its results, in order of arrival."""
 
     def __init__(self, cluster: Cluster, name: str, membership: Membership) -> None:
-        """``membership``: what it is founded with."""
+        """Start the server with ``membership`` as its initial membership."""
         self.cluster = cluster
-        self.membership = membership  # or what its snapshot says
+        self.membership = membership  # later, the membership of the latest snapshot
         self.name = NodeId(name)
         self.hard_state = HardState(Term(0), None)
         self.entries: list[Entry] = []
@@ -57,7 +56,7 @@ class Server:
         self.incarnation = 0
         self.answers: dict[Any, list[Any]] = {}
         self.alive = False
-        self.stops_after_a_slice = False  # of a large command, so that time can pass
+        self.stops_after_a_slice = False  # lets time pass between the slices of a large command
         self.start()
 
     def start(self) -> None:
@@ -86,7 +85,7 @@ class Server:
         )
 
     def turn(self) -> None:
-        """Until nothing more is to be done without the others."""
+        """Run turns until the replica can make no more progress without its peers."""
         while True:
             self.replica.tick(self.cluster.now_ms)
             ready = self.replica.take_ready()
@@ -94,15 +93,16 @@ class Server:
                 self.hard_state = ready.write.hard_state or self.hard_state
                 if ready.write.boundary is not None:
                     assert ready.write.boundary == self.snapshot[0], "the snapshot wasn't durable"
-                    self.boundary, self.entries = ready.write.boundary, []
+                    self.boundary = ready.write.boundary
+                    self.entries = []
                 if ready.write.entries:
                     first = ready.write.entries[0].index - self.boundary.index - 1
                     self.entries[first:] = ready.write.entries
             for envelope in (*ready.messages, *ready.messages_after_persist):
                 self.cluster.send(envelope)
             self.cluster.snapshots_due += [(self.name, peer) for peer in ready.snapshot_targets]
-            for ticket, answer in self.replica.apply(ready):
-                self.answers.setdefault(ticket, []).append(answer)
+            for ticket, result in self.replica.apply(ready):
+                self.answers.setdefault(ticket, []).append(result)
             if ready.write is not None:
                 self.replica.node.on_persisted(ready.write_id)
             elif not self.replica.needs_another_turn or (
@@ -111,7 +111,7 @@ class Server:
                 return
 
     def take_snapshot(self) -> None:
-        """Make a snapshot durable, and forget the log that it covers, here and on the disk."""
+        """Persist a snapshot, and compact the log that it covers, both in memory and on disk."""
         meta, chunks = self.replica.capture_snapshot()
         self.snapshot = meta, tuple(chunks)
         self.membership = self.replica.node.membership_at(meta.index)
@@ -121,10 +121,11 @@ class Server:
         self.boundary = boundary
 
     def receive_snapshot(self, sender: Server) -> None:
-        restoring = feed(self.replica.create_snapshot_restorer(), sender.snapshot[1])
-        self.snapshot, self.membership = sender.snapshot, sender.membership
+        restorer = feed(self.replica.create_snapshot_restorer(), sender.snapshot[1])
+        self.snapshot = sender.snapshot
+        self.membership = sender.membership
         term = sender.replica.node.current_term
-        self.replica.install_snapshot(sender.name, term, sender.snapshot[0], sender.membership, restoring)
+        self.replica.install_snapshot(sender.name, term, sender.snapshot[0], sender.membership, restorer)
         self.turn()
         sender.replica.node.on_snapshot_send_done(self.name)
 
@@ -136,7 +137,7 @@ class Server:
         self.replica.add_read_barrier(ticket, self.cluster.now_ms + timeout_ms)
 
     def answer(self, ticket: Any) -> Result | Exception | None:
-        """The one answer that ``ticket`` got."""
+        """Return the result for ``ticket``, asserting that there is exactly one."""
         assert len(self.answers.get(ticket, [])) == 1, f"{ticket!r} got {self.answers.get(ticket)}"
         return self.answers[ticket][0]  # type: ignore[no-any-return]
 
@@ -156,16 +157,16 @@ class Cluster:
         self.node_limits = node_limits
         self.membership = Membership.from_voters(*(f"n{i}" for i in range(1, size + 1)))
         self.queue: deque[Envelope] = deque()
-        self.drop: set[type[Message]] = set()  # kinds of messages that get lost
-        self.cut: set[str] = set()  # nodes that nobody reaches
-        self.snapshots_due: list[tuple[NodeId, NodeId]] = []  # (who has it, who needs it)
+        self.drop: set[type[Message]] = set()  # message types to drop
+        self.cut: set[str] = set()  # nodes that are partitioned from all others
+        self.snapshots_due: list[tuple[NodeId, NodeId]] = []  # (sender, receiver)
         self.servers = {name: Server(self, name, self.membership) for name in self.membership.voters}
 
     def __getitem__(self, name: str) -> Server:
         return self.servers[NodeId(name)]
 
     def join(self, name: str) -> Server:
-        """Start a server that knows nobody, to be made a member."""
+        """Start a server with an empty membership, ready to be added to the cluster."""
         server = self.servers[NodeId(name)] = Server(self, name, NO_MEMBERS)
         return server
 
@@ -176,7 +177,9 @@ class Cluster:
     @property
     def leader(self) -> Server:
         leaders = [
-            s for s in self.living if isinstance(s.replica.node.role, Leader) and s.name not in self.cut
+            server
+            for server in self.living
+            if isinstance(server.replica.node.role, Leader) and server.name not in self.cut
         ]
         return max(leaders, key=lambda server: server.replica.node.current_term)
 
@@ -189,7 +192,7 @@ class Cluster:
             self.queue.append(envelope)
 
     def settle(self) -> None:
-        """Let every living server have its turn, and deliver, until nothing is in flight. No time passes."""
+        """Run turns and deliver messages until none is in flight, without advancing the clock."""
         for server in self.living:
             server.turn()
         while self.queue:
@@ -210,7 +213,7 @@ class Cluster:
         return self.leader
 
     def kill(self, server: Server) -> None:
-        """As kill -9: its links break at once, what it had in flight is lost, its disk stays."""
+        """Simulate ``kill -9``: break the links and drop in-flight messages, but keep the disk."""
         server.alive = False
         self.queue = deque(e for e in self.queue if server.name not in (e.sender, e.receiver))
         for other in self.living:

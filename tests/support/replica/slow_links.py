@@ -1,5 +1,6 @@
-"""A cluster whose links have a bandwidth, in virtual time: large messages take long, and hold up what follows
-them on the same connection.
+"""A cluster with bandwidth-limited links, in virtual time.
+
+A large message takes long to send, and delays later messages on the same connection.
 """
 
 from __future__ import annotations
@@ -17,12 +18,13 @@ LATENCY_MS = 5.0
 
 
 class SlowCluster(Cluster):
-    """Each of the two connections from one node to another has half of ``mbit_per_s``."""
+    """A cluster in which the connections from one node to another split ``mbit_per_s`` equally."""
 
     def __init__(self, mbit_per_s: float, *, connections: int = 2, **settings: Any) -> None:
         self._bytes_per_ms = mbit_per_s * 1e6 / 8 / 1000 / connections
         self._connections = connections
-        self._free_ms: dict[tuple[str, str, bool], float] = {}  # when all that was sent before has left
+        # when each connection finishes sending its backlog
+        self._free_ms: dict[tuple[str, str, bool], float] = {}
         self._due: list[tuple[float, int, Envelope]] = []
         self._number = count()
         self.sent_bytes: Counter[tuple[str, str]] = Counter()
@@ -34,10 +36,10 @@ class SlowCluster(Cluster):
         size = len(encode_envelope(envelope))
         link = (envelope.sender, envelope.receiver)
         self.sent_bytes[link] += size
-        lane = (*link, envelope.bulk and self._connections > 1)
-        left_ms = max(self.now_ms, self._free_ms.get(lane, 0.0)) + size / self._bytes_per_ms
-        self._free_ms[lane] = left_ms
-        heappush(self._due, (left_ms + LATENCY_MS, next(self._number), envelope))
+        connection = (*link, envelope.bulk and self._connections > 1)
+        sent_ms = max(self.now_ms, self._free_ms.get(connection, 0.0)) + size / self._bytes_per_ms
+        self._free_ms[connection] = sent_ms
+        heappush(self._due, (sent_ms + LATENCY_MS, next(self._number), envelope))
 
     def settle(self) -> None:
         while self._due and self._due[0][0] <= self.now_ms:
@@ -45,7 +47,9 @@ class SlowCluster(Cluster):
         super().settle()
 
     def lose_bulk(self) -> None:
-        """All connections for large messages break, with what is on its way on them."""
-        self._due = [each for each in self._due if not each[2].bulk]
+        """Break all bulk connections, and drop their in-flight messages."""
+        self._due = [delivery for delivery in self._due if not delivery[2].bulk]
         heapify(self._due)
-        self._free_ms = {lane: free_ms for lane, free_ms in self._free_ms.items() if not lane[2]}
+        self._free_ms = {
+            connection: free_ms for connection, free_ms in self._free_ms.items() if not connection[2]
+        }

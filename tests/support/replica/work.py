@@ -1,4 +1,4 @@
-"""Clusters of replicas that are asked to do much work."""
+"""Helpers for proposing expensive commands to a cluster of replicas."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.replica.harness import Cluster, Server
 from tests.support.state_machine.encoded import encode_batch_of, encode_increment, encode_level
 
-INCREMENTS = 200  # 5,600 steps: two of them are too many for one entry
+INCREMENTS = 200  # 5,600 steps, so two such commands exceed the work budget of one entry
 
 
 def upgraded(size: int = 3) -> Cluster:

@@ -1,4 +1,4 @@
-"""Initial members with directories on simulated disks, whose messages are delivered directly."""
+"""Initial members for bootstrap tests, with simulated disks and direct message delivery."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ NAMES = ("n1", "n2", "n3")
 
 
 async def travel() -> None:
-    """A millisecond on the way; whoever waits may be cancelled."""
+    """Wait for 1 ms of network latency, during which the caller may be cancelled."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(0.001):
             await asyncio.Event().wait()
 
 
 class Machine:
-    """One initial member: its disk, and its process while it runs."""
+    """An initial member: its disk and, once started, its bootstrap task."""
 
     def __init__(
         self, name: str, network: dict[str, Machine], initial_members: tuple[str, ...] = NAMES
@@ -44,12 +44,12 @@ class Machine:
         self.name = NodeId(name)
         self.network = network
         network[f"{name}:1"] = self
-        cluster = {NodeId(each): Address(each, 1) for each in initial_members}
+        cluster = {NodeId(member): Address(member, 1) for member in initial_members}
         self.config = Config(self.name, DIRECTORY, Address("h", 1), Address("h", 2), cluster)
         self.seed = Random(name)
         self.bootstrap: ClusterBootstrap | None = None
         self.task: asyncio.Task[NodeIdentity] | None = None
-        self.begins: Callable[[], None] = lambda: None  # called before its log begins
+        self.begins: Callable[[], None] = lambda: None  # called before the log is initialized
         self.lose_disk()
 
     def lose_disk(self) -> None:
@@ -65,15 +65,15 @@ class Machine:
         if identity.cluster_id:
             return
 
-        async def begin(beginning: InitialClusterState) -> NodeIdentity:
+        async def create_log(initial_state: InitialClusterState) -> NodeIdentity:
             self.begins()
-            return initialize_log(self.files, DIRECTORY, identity, beginning)
+            return initialize_log(self.files, DIRECTORY, identity, initial_state)
 
         self.bootstrap = ClusterBootstrap(
             self.config,
             identity,
             send_request=self.ask,
-            create_log=begin,
+            create_log=create_log,
             generate_id=lambda: generate_hex_id(self.files),
         )
         self.task = asyncio.create_task(self.bootstrap.run())
@@ -84,28 +84,33 @@ class Machine:
             await asyncio.gather(self.task, return_exceptions=True)
         self.bootstrap = self.task = None
 
-    async def ask(self, address: str, question: bytes) -> bytes:
+    async def ask(self, address: str, request: bytes) -> bytes:
         await travel()
-        answer = self.network[address].answer(question)
+        response = self.network[address].answer(request)
         await travel()
-        if answer is None:
+        if response is None:
             raise ConnectionRefusedError("nobody listens there")
-        return answer
+        return response
 
-    def answer(self, question: bytes) -> bytes | None:
+    def answer(self, request: bytes) -> bytes | None:
         if self.task is not None and not self.task.done():
             assert self.bootstrap is not None
-            return self.bootstrap.handle_bootstrap_request(question)
-        asked = decode_bootstrap_message(question)
+            return self.bootstrap.handle_bootstrap_request(request)
+        message = decode_bootstrap_message(request)
         identity = self.identity
-        if not identity.cluster_id or self.task is None or not isinstance(asked, InitialMemberMessage):
+        if not identity.cluster_id or self.task is None or not isinstance(message, InitialMemberMessage):
             return None
-        log = Log(self.log)  # as a member that runs
+        log = Log(self.log)  # respond as a running member would
         members = decode_membership(log.slice(Index(1), 1 << 20)[0].data)
-        answer = decide_admission(
-            asked, [members], identity.cluster_id, client_url="http://n", has_connected_before=False, log=log
+        response = decide_admission(
+            message,
+            [members],
+            identity.cluster_id,
+            client_url="http://n",
+            has_connected_before=False,
+            log=log,
         )
-        return None if answer is None else encode_bootstrap_message(answer)
+        return None if response is None else encode_bootstrap_message(response)
 
     @property
     def log(self) -> tuple[Entry, ...]:

@@ -1,4 +1,4 @@
-"""Nodes within the test's process: their configurations, and requests that many tests send to them."""
+"""Configurations and common requests for nodes that run in the test's process."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.waiting import DEADLINE_S, until
 
 
 def configs(directory: Path, size: int, **more: Any) -> list[Config]:
-    """The members of a new cluster, on free ports. Their requests don't time out on a busy machine."""
+    """Build the configs of a new cluster on free ports, with request timeouts that suit a busy machine."""
     ports = reserve_ports(2 * size)
     peers = {f"n{i + 1}": f"127.0.0.1:{ports[size + i]}" for i in range(size)}
     return [
@@ -28,7 +28,7 @@ def configs(directory: Path, size: int, **more: Any) -> list[Config]:
             directory / name,
             listen=f"127.0.0.1:{ports[i]}",
             peer_listen=peer,
-            cluster=",".join(f"{each}={address}" for each, address in peers.items()),
+            cluster=",".join(f"{member}={address}" for member, address in peers.items()),
             **{"request_timeout_ms": 1000 * DEADLINE_S, "max_request_timeout_ms": 1000 * DEADLINE_S, **more},
         )
         for i, (name, peer) in enumerate(peers.items())

@@ -1,5 +1,6 @@
-"""Runs real nodes on the loop of a unit test, by replacing their threads, their listening sockets and their
-clock. Everything else is the code of ``raftkv serve``, with temporary files and without TLS.
+"""Fakes for threads, listening sockets and the clock, so that real nodes can run on a unit test's event loop.
+
+Everything else is the code of ``raftkv serve``, with temporary files and without TLS.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ T = TypeVar("T")
 
 
 class MemoryWorker:
-    """Stands in for ``OsIoThread``. While it is paused, its calls wait as for a disk that hangs."""
+    """A fake ``OsIoThread``. While it is paused, calls wait as if the disk were hung."""
 
-    # Whether the code that is running now would have a thread of its own.
+    # Whether the current code would run on an I/O thread in production.
     is_working = False
 
     def __init__(self) -> None:
@@ -36,16 +37,16 @@ class MemoryWorker:
         self._is_paused = False
 
     async def run(self, call: Callable[[], T]) -> T:
-        done: asyncio.Future[T] = self._loop.create_future()
+        future: asyncio.Future[T] = self._loop.create_future()
 
         def run() -> None:
             try:
-                resolve_future(done, call(), None)
+                resolve_future(future, call(), None)
             except Exception as error:
-                resolve_future(done, None, error)
+                resolve_future(future, None, error)
 
         self.submit(run)
-        return await done
+        return await future
 
     def submit(self, call: Callable[[], object]) -> None:
         self.waiting.append(call)
@@ -71,7 +72,7 @@ class MemoryWorker:
 
 
 class MemoryDisk:
-    """Stands in for ``WalWriterThread``. Each write completes after ``fsync_s``."""
+    """A fake ``WalWriterThread``. Each write completes after ``fsync_s``."""
 
     fsync_s = 0.0001
 
@@ -92,7 +93,7 @@ class MemoryDisk:
         raise AssertionError("this disk is never full")
 
     def limit_appended_bytes(self, max_bytes: float) -> None:
-        """This disk is never full."""
+        """Do nothing, because this disk is never full."""
 
     def statistics(self) -> WalWriterStatistics:
         return WalWriterStatistics(queued_operations=len(self._queue))
@@ -103,29 +104,30 @@ class MemoryDisk:
             self._queue.popleft()[0]()
         self._wal.close()
 
-    def _put(self, work: Callable[[], object], then: Callable[[], None]) -> None:
+    def _put(self, work: Callable[[], object], on_done: Callable[[], None]) -> None:
         if not self._is_closed:
-            self._queue.append((work, then))
+            self._queue.append((work, on_done))
             self._loop.call_later(self.fsync_s, self._complete)
 
     def _complete(self) -> None:
         if self._queue:
-            work, then = self._queue.popleft()
+            work, on_done = self._queue.popleft()
             work()
             self._on_fsync(self.fsync_s)
-            then()
+            on_done()
 
 
 @pytest.fixture(autouse=True)
 def nodes_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Import this into a ``conftest.py``. Then nodes, aiohttp and ``reserve_ports`` need no sockets there."""
+    """Run nodes, aiohttp and ``reserve_ports`` without sockets. Import this into a ``conftest.py``."""
     seeds = count()
     servers = dict[TcpAcceptor, Any]()
     create_environment = OsEnvironment.__init__
 
     def with_virtual_clock(environment: OsEnvironment, *arguments: Any) -> None:
         create_environment(environment, *arguments)
-        environment.clock, environment.random = asyncio.get_running_loop().time, Random(next(seeds))
+        environment.clock = asyncio.get_running_loop().time
+        environment.random = Random(next(seeds))
 
     async def listen(acceptor: TcpAcceptor, host: str, port: int) -> None:
         servers[acceptor] = await asyncio.get_running_loop().create_server(
@@ -150,6 +152,6 @@ def nodes_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TcpAcceptor, "port", property(lambda acceptor: servers[acceptor].port))
     monkeypatch.setattr("aiohappyeyeballs.start_connection", port_as_socket)
     monkeypatch.setattr("raftkv.launcher.is_port_free", lambda port: True)
-    # No test cuts the power, and a real fsync takes real time.
+    # No test simulates a power failure, and a real fsync is slow.
     monkeypatch.setattr("raftkv.storage.disk._fdatasync", lambda fd: None)
     monkeypatch.setattr("raftkv.storage.disk.OsFileSystem.sync_directory", lambda files, path: None)

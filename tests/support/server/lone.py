@@ -1,6 +1,6 @@
-"""A node without ports, with real files, in virtual time.
+"""A standalone node with real files and no listening ports, in virtual time.
 
-It is its whole cluster, or the test says what the others' messages are.
+Either it is a single-node cluster, or the test supplies its peers' messages.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from tests.support.waiting import until
 
 
 class Reluctant(OsFileSystem):
-    """A file system that is full for snapshots when told. It records which snapshots were begun."""
+    """A file system that records attempts to create snapshots, and fails them while ``is_full`` is set."""
 
     def __init__(self) -> None:
         self.is_full = False
@@ -76,31 +76,31 @@ class Lone:
         identity = load_or_create_identity(files, directory, config.node_id)
         if not identity.cluster_id:
             identity = initialize_log(files, directory, identity, InitialClusterState("0" * 16, {}))
-        begin = self.begin = startup.load_startup_state(config, files, identity)
+        state = self.begin = startup.load_startup_state(config, files, identity)
         self.sent: list[Message] = []
-        self.machine = begin.machine
-        self.files = begin.snapshot_store
+        self.machine = state.machine
+        self.files = state.snapshot_store
         node = ConsensusNode(
             config.node_id,
-            begin.membership if begin.membership.members else Membership.from_voters(*config.cluster),
+            state.membership if state.membership.members else Membership.from_voters(*config.cluster),
             uniform=Random(1).uniform,
             now_ms=loop.time() * 1000,
-            hard_state=begin.hard_state,
-            log=begin.log,
-            last_applied=begin.last_applied.index,
+            hard_state=state.hard_state,
+            log=state.log,
+            last_applied=state.last_applied.index,
             timing=config.timing,
         )
         self.replica = Replica(
-            node, self.machine, incarnation=begin.incarnation_number, last_applied=begin.last_applied.index
+            node, self.machine, incarnation=state.incarnation_number, last_applied=state.last_applied.index
         )
-        self.disk = MemoryDisk(begin.wal)
+        self.disk = MemoryDisk(state.wal)
         self.driver = Driver(
             self.replica, self.disk, self, on_fatal=self.fatal.append, on_ready_processed=self._on_turn
         )
         self.worker = MemoryWorker()
         self.core = NodeContext(
             config=config,
-            identity=begin.identity,
+            identity=state.identity,
             replica=self.replica,
             machine=self.machine,
             driver=self.driver,
@@ -110,7 +110,7 @@ class Lone:
             metrics=NodeMetrics(),
             certificates=None,
         )
-        self.snapshots = SnapshotCoordinator(self.core, begin, self.worker)
+        self.snapshots = SnapshotCoordinator(self.core, state, self.worker)
 
     def _on_turn(self, ready: Ready) -> None:
         self.snapshots.on_raft_ready(ready)
@@ -131,7 +131,7 @@ class Lone:
         assert isinstance(result, PutResult)
 
     async def fill(self, first: int, last: int, value_bytes: int = 100) -> None:
-        """Keys of these numbers, an entry each."""
+        """Put the keys numbered ``first`` through ``last``, each in its own log entry."""
         for number in range(first, last + 1):
             await self.put(f"key{number:05}", bytes(value_bytes))
 
@@ -144,7 +144,7 @@ class Lone:
 
 @asynccontextmanager
 async def lone(directory: Path, files: Reluctant | None = None, **fields: Any) -> AsyncIterator[Lone]:
-    """One life of the node; it must not have failed."""
+    """Run one incarnation of the node, and assert on exit that it had no fatal error."""
     node = Lone(directory, files or Reluctant(), config_of(directory, **fields))
     node.driver.start()
     try:

@@ -1,4 +1,4 @@
-"""A stand-in for a node of another group, and requests for it."""
+"""A fake node of another group, and sample requests to forward to it."""
 
 from __future__ import annotations
 
@@ -26,16 +26,20 @@ _CODES = {401: "unauthenticated", 409: "key_released", 503: "no_quorum"}
 
 @dataclass
 class Node:
-    """It answers in the name of ``identity``; None: as any web server. ``status`` 0: it hangs up."""
+    """An HTTP server that responds as a node of the group ``identity``.
+
+    If ``identity`` is None, it acts as an unrelated web server. If ``status`` is 0, it closes the connection
+    instead of responding, except to health checks.
+    """
 
     identity: GroupIdentity | None = THEIRS
     status: int = 200
-    outcome: Outcome = Outcome.NOT_APPLIED  # of an error
-    requests_to_drop: int = 0  # it hangs up on the next ones
+    outcome: Outcome = Outcome.NOT_APPLIED  # reported in error responses
+    requests_to_drop: int = 0  # number of upcoming requests on which to close the connection
     hangs: bool = False
     last_byte_delay_s: float = 0
     url: str = ""
-    asked: list[str] = field(default_factory=list)  # the heads of requests, without health checks
+    asked: list[str] = field(default_factory=list)  # request heads, excluding health checks
     writers: list[asyncio.StreamWriter] = field(default_factory=list)
 
     @asynccontextmanager
@@ -54,15 +58,15 @@ class Node:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.writers.append(writer)
         while head := await _head_from(reader):
-            is_check = "/livez" in head
-            self.asked += [] if is_check else [head]
-            if not (self.status or is_check):
+            is_health_check = "/livez" in head
+            self.asked += [] if is_health_check else [head]
+            if not (self.status or is_health_check):
                 break
-            if self.requests_to_drop and not is_check:
+            if self.requests_to_drop and not is_health_check:
                 self.requests_to_drop -= 1
                 break
             if not self.hangs:
-                response = self._response(200 if is_check else self.status, is_stream="/watch" in head)
+                response = self._response(200 if is_health_check else self.status, is_stream="/watch" in head)
                 if self.last_byte_delay_s:
                     writer.write(response[:-1])
                     await advance(self.last_byte_delay_s * 1000)

@@ -1,6 +1,6 @@
-"""A driver with a real replica of ``n1``. The test completes its disk writes, and receives its messages.
+"""A harness for a driver with a real replica, ``n1``.
 
-The other nodes are played by the test, which says what their messages are.
+The test completes the disk writes, inspects the outgoing messages, and supplies the peers' messages.
 """
 
 from __future__ import annotations
@@ -43,7 +43,10 @@ class CountingReplica(Replica):
 
 
 class Rig:
-    """``events`` has, in order, what the driver asked of its disk and links: "write", or the message sent."""
+    """A driver with fake storage and transport.
+
+    ``events`` records the driver's I/O in order: "write" for a disk write, or the message that it sent.
+    """
 
     def __init__(
         self, *voters: str, limits: RaftLimits = RaftLimits(), election: type[RaftElection] = RaftElection
@@ -56,7 +59,7 @@ class Rig:
         node = ConsensusNode(
             N1,
             Membership.from_voters(*voters),
-            uniform=lambda least, _: least,
+            uniform=lambda low, _: low,
             now_ms=loop.time() * 1000,
             log=Log(),
             limits=limits,
@@ -68,17 +71,17 @@ class Rig:
 
     # -- ports.Storage and ports.Transport -------------------------------------------------------------------
 
-    def write(self, write: StorageWrite, then: Callable[[], None]) -> None:
+    def write(self, write: StorageWrite, on_durable: Callable[[], None]) -> None:
         self.events.append("write")
-        self.under_way.append((write, then))
+        self.under_way.append((write, on_durable))
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
         self.events += (envelope.message for envelope in envelopes)
 
-    # -- what the test makes happen --------------------------------------------------------------------------
+    # -- Actions ---------------------------------------------------------------------------------------------
 
     async def complete(self, writes: int = 1) -> None:
-        """The oldest ``writes`` under way are durable."""
+        """Report the oldest ``writes`` pending writes as durable."""
         for _ in range(writes):
             self.under_way.popleft()[1]()
         await settle()
@@ -89,7 +92,7 @@ class Rig:
         await settle()
 
     async def lead(self) -> None:
-        """Become the leader of term 1 among three, with everything durable and the no-op committed."""
+        """Become the leader of three nodes in term 1, with all writes durable and the no-op committed."""
         await advance(301)
         await self.hear("n2", PreVoteReply(Term(1), granted=True), term=0)
         await self.complete()
@@ -107,7 +110,7 @@ class Rig:
     def put(self, key: bytes = b"k", timeout_ms: float = 5000) -> asyncio.Future[Any]:
         return self.driver.propose(encode_put(key, b"v"), after(timeout_ms))
 
-    # -- what the test looks at ------------------------------------------------------------------------------
+    # -- Inspection ------------------------------------------------------------------------------------------
 
     def sent(self, *kinds: type[Message]) -> list[Message]:
         return [event for event in self.events if isinstance(event, kinds)]
@@ -118,13 +121,13 @@ def entry(index: int, term: int = 1) -> Entry:
 
 
 def append(first: int, last: int, *, commit: int = 0) -> AppendEntries:
-    """Entries ``first`` to ``last`` of term 1, behind others of term 1."""
+    """Build a message with entries ``first`` through ``last``, for a log whose entries all have term 1."""
     entries = tuple(entry(index) for index in range(first, last + 1))
     return AppendEntries(Index(first - 1), Term(int(first > 1)), entries, Index(commit))
 
 
 def outcome(ticket: asyncio.Future[Any]) -> Any:
-    """What ``ticket`` was answered, or None while it waits."""
+    """Return the result or exception of ``ticket``, or None if it is pending."""
     if not ticket.done():
         return None
     return ticket.exception() or ticket.result()

@@ -1,4 +1,4 @@
-"""A machine that is driven command by command, and what it is as bytes."""
+"""A harness that applies commands directly to a state machine, and helpers to snapshot and restore it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.state_machine.encoded import encode_level
 
 
 class Driven:
-    """A machine of the latest level, one command a batch."""
+    """A state machine at the latest feature level. Each call applies one batch and records it in ``log``."""
 
     def __init__(self) -> None:
         self.machine = KvMachine()
@@ -40,7 +40,7 @@ def chunks_of(machine: KvMachine) -> list[bytes]:
 
 def restored(machine: KvMachine) -> KvMachine:
     copy = KvMachine()
-    restoring = copy.create_restorer()
+    restorer = copy.create_restorer()
     for chunk in chunks_of(machine):
-        restoring.feed(chunk)
-    return restoring.finish()
+        restorer.feed(chunk)
+    return restorer.finish()

@@ -1,6 +1,6 @@
-"""A machine fed with a seeded mix of sound and broken entries, and all that can be seen of it as text.
+"""A text dump of a state machine's results and state after a seeded mix of valid and invalid entries.
 
-Run as a program, it prints the dump: two processes with different hash seeds must print the same.
+Running this module prints the dump. Processes with different hash seeds must print the same text.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tests.support.state_machine.encoded import encode_delete, encode_put
 
 
 def seen(machine: KvMachine) -> Any:
-    """All that a client can see of ``machine``."""
+    """Return the state of ``machine`` that is visible to clients."""
     store = machine.store
     return (store.revision, store.read_page(b"", None, 1 << 30).items)
 

@@ -1,5 +1,7 @@
-"""Commands as the log has them, written by hand. So the tests of the state machine state the format
-independently of ``raftkv.state_machine.commands``, and can write commands that are invalid.
+"""Handwritten encoders for the log's command format.
+
+They let tests specify the format independently of ``raftkv.state_machine.commands``, and encode invalid
+commands.
 """
 
 from __future__ import annotations
@@ -72,8 +74,10 @@ def encode_claim(start: bytes, end: bytes | None, lease: int = 0, waiter: bytes 
 
 
 def encode_txn(compares: Sequence[Compare], then: Sequence[bytes], otherwise: Sequence[bytes]) -> bytes:
-    listed = [[each.key, each.target, each.relation, each.operand, each.end] for each in compares]
-    return _pack(9, listed, _nested(then), _nested(otherwise))
+    compare_fields = [
+        [compare.key, compare.target, compare.relation, compare.operand, compare.end] for compare in compares
+    ]
+    return _pack(9, compare_fields, _nested(then), _nested(otherwise))
 
 
 def encode_batch_of(commands: Sequence[bytes]) -> bytes:
@@ -85,8 +89,8 @@ def encode_puts(puts: Iterable[tuple[bytes, bytes]]) -> bytes:
 
 
 def encode_once(key: str, fingerprint: bytes, command: bytes) -> bytes:
-    if (by_client := parse_sequenced_key(key)) is not None:
-        return _pack(16, *by_client, fingerprint, msgspec.Raw(command))
+    if (sequenced_key := parse_sequenced_key(key)) is not None:
+        return _pack(16, *sequenced_key, fingerprint, msgspec.Raw(command))
     return _pack(11, key, fingerprint, msgspec.Raw(command))
 
 
@@ -107,7 +111,7 @@ def encode_compact(revision: int) -> bytes:
 
 
 def encode_step(home: str, kind: type, *fields: Any) -> bytes:
-    """``kind``: a class of ``raftkv.state_machine.commands.steps``."""
+    """Encode a step of type ``kind``, which is a class in ``raftkv.state_machine.commands.steps``."""
     return _pack(17, home, kind(*fields))
 
 

@@ -1,4 +1,4 @@
-"""Makes this build act as a release that has raised the feature level."""
+"""A context manager that makes this build act as a release with the next feature level."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def next_release(*new: type[CommandStruct]) -> Iterator[None]:
     """
     _support(NEXT_LEVEL)
     try:
-        with patch.dict(COMMAND_LEVELS, {kind.__name__: NEXT_LEVEL for kind in new}):
+        with patch.dict(COMMAND_LEVELS, {cls.__name__: NEXT_LEVEL for cls in new}):
             yield
     finally:
         _support(NEXT_LEVEL - 1)

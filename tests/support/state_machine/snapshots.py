@@ -25,19 +25,19 @@ def chunks_of(machine: KvMachine) -> list[bytes]:
 
 
 def key_chunks(machine: KvMachine) -> list[bytes]:
-    """The last chunks, which have the keys. Only they begin with bytes."""
+    """Return the trailing chunks, which hold the keys. No other chunk starts with a bytes element."""
     return [chunk for chunk in chunks_of(machine) if isinstance(msgpack.unpackb(chunk)[0], bytes)]
 
 
 def restored(chunks: Iterable[bytes]) -> KvMachine:
-    restore = KvMachine().create_restorer()
+    restorer = KvMachine().create_restorer()
     for chunk in chunks:
-        restore.feed(chunk)
-    return restore.finish()
+        restorer.feed(chunk)
+    return restorer.finish()
 
 
 def filled(keys: int, *, seed: int = 1) -> KvMachine:
-    """``keys`` keys of 16 bytes, put in no order, and every tenth again."""
+    """Build a state machine with ``keys`` 16-byte keys, put in random order. Every tenth is put twice."""
     rng = random.Random(seed)
     machine = KvMachine()
     names = [b"%016d" % number for number in rng.sample(range(10 * keys), keys)]
@@ -47,7 +47,7 @@ def filled(keys: int, *, seed: int = 1) -> KvMachine:
 
 
 def sample() -> KvMachine:
-    """With sessions of two nodes, one of which is in its ninth life."""
+    """Build a state machine with keys and the sessions of two nodes, one in its ninth incarnation."""
     machine = filled(3_000)
     for node, incarnation in (("n1", 9), ("n2", 1)):
         machine.apply(
@@ -61,7 +61,7 @@ def newer(chunks: list[bytes]) -> list[bytes]:
 
 
 def advanced() -> KvMachine:
-    """With a lease, an idempotency key, and more changes than one chunk holds."""
+    """Build a state machine with a lease, an idempotency key, and more changes than fit in one chunk."""
     machine = KvMachine()
     commands = [
         encode_level(FEATURE_LEVEL),

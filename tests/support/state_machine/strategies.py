@@ -1,4 +1,4 @@
-"""Strategies for commands, valid or not."""
+"""Hypothesis strategies for valid and invalid commands."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ VALUES: st.SearchStrategy[Any] = st.recursive(
 )
 
 
-# Nearly commands: right in most places, so that the checks behind the first are reached, too.
+# These commands are almost valid, so that they get past the first validation checks.
 CONDITIONS = VALUES | st.tuples(st.sampled_from([0, 1, 2, 3, 4, 5, True]), st.lists(SCALARS, max_size=3))
 
 
@@ -44,7 +44,7 @@ COMMANDS = (
 
 @contextmanager
 def unless_newer() -> Iterator[None]:
-    """Discard an example that happens to raise the feature level, at which a state machine must stop."""
+    """Discard an example that happens to set an unsupported feature level, which stops the state machine."""
     try:
         yield
     except FatalNodeError as error:

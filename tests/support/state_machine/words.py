@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class Words:
-    """Remembers words; refuses one that it has."""
+    """A state machine that stores words and rejects duplicates."""
 
     def __init__(self) -> None:
         self.words: list[str] = []

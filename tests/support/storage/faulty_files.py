@@ -1,4 +1,4 @@
-"""The simulator's file system, with faults at a given call, counters, and files put there from outside."""
+"""Extensions of the simulator's file system that count writes and syncs, and inject faults."""
 
 from __future__ import annotations
 
@@ -13,15 +13,18 @@ __all__ = ["FaultyFiles", "TornWriteMode", "split_into_sectors"]
 
 
 class FaultyFiles(SimFileSystem):
-    """Counters start at 1, anew in each life; -1 never fails."""
+    """A file system that fails the write ``fail_write_at`` and the sync ``fail_sync_at``.
+
+    Calls are numbered from 1, and the counters reset when the process dies. -1 disables a fault.
+    """
 
     def __init__(self, seed: int = 0) -> None:
         super().__init__(Random(seed))
         self.writes = self.syncs = 0
         self.fail_write_at = self.fail_sync_at = -1
-        self.write_errno = errno.EFBIG  # a full disk is no failure
+        self.write_errno = errno.EFBIG  # not ENOSPC, because a full disk isn't fatal
         self.sync_errno = errno.EIO
-        self.is_full = False  # all writes fail, however much space there is
+        self.is_full = False  # fail all writes, regardless of the free space
 
     @property
     def paths(self) -> Iterable[Path]:
@@ -37,7 +40,7 @@ class FaultyFiles(SimFileSystem):
         self.is_full = False
 
     def copy_durable_files(self) -> FaultyFiles:
-        """The same files, all durable."""
+        """Return a copy of this file system in which all files are durable."""
         other = FaultyFiles()
         for path in self.paths:
             other.put_durable_file(path, self.read(path))
@@ -55,7 +58,7 @@ class FaultyFiles(SimFileSystem):
 
 
 class Room(FaultyFiles):
-    """Full until a segment is removed."""
+    """A file system that stops being full when a file, such as a segment, is removed."""
 
     def unlink(self, path: Path) -> None:
         super().unlink(path)

@@ -1,4 +1,7 @@
-"""A machine whose state is the list of the entries applied to it: right if it is all of them, in order."""
+"""Storage helpers for a model state machine whose state is the list of applied entries.
+
+Recovery is correct if it yields all entries, in order.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from raftkv.storage.snapshot_files import SnapshotStore
 from raftkv.storage.startup import OpenedStorage, open_storage
 from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE
 
-ONE_EACH = 600  # bytes a segment, so that a batch of one large entry fills it
+ONE_EACH = 600  # small enough that a batch with one large entry fills a segment
 
 
 def start(files: FileSystem, segment_bytes: int = ONE_EACH) -> OpenedStorage:
@@ -18,10 +21,10 @@ def start(files: FileSystem, segment_bytes: int = ONE_EACH) -> OpenedStorage:
 
 
 def take(snapshots: SnapshotStore, meta: SnapshotMeta, entries: Sequence[Entry], extra: bytes = b"") -> None:
-    """A snapshot of the machine that was given ``entries``, a chunk each."""
+    """Write a snapshot that contains ``entries``, one per chunk."""
     writer = snapshots.create_writer(meta, extra)
-    for each in entries:
-        writer.append(b"%d %d %d %d " % (each.index, each.term, each.kind, each.time_ms) + each.data)
+    for entry in entries:
+        writer.append(b"%d %d %d %d " % (entry.index, entry.term, entry.kind, entry.time_ms) + entry.data)
     writer.finish()
 
 
@@ -37,10 +40,10 @@ def restored(snapshots: SnapshotStore, meta: SnapshotMeta) -> list[Entry]:
 
 
 def all_of(opened: OpenedStorage) -> list[Entry]:
-    """What a machine holds that was restored from the snapshot and given the log after it."""
+    """Return the state after restoring the snapshot and replaying the rest of the log."""
     log = opened.recovery.log
     entries = [] if opened.snapshot is None else restored(opened.snapshots, opened.snapshot)
     assert log.boundary.index <= len(entries), "a gap"
-    for each in log.entries[: len(entries) - log.boundary.index]:
-        assert each == entries[each.index - 1], "the log contradicts the snapshot"
+    for entry in log.entries[: len(entries) - log.boundary.index]:
+        assert entry == entries[entry.index - 1], "the log contradicts the snapshot"
     return entries + log.entries[len(entries) - log.boundary.index :]

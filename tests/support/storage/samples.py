@@ -1,4 +1,4 @@
-"""Small logs to damage, and short ways to say what is in one."""
+"""Helpers that build and inspect small write-ahead logs, for example to test corruption."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def entry(index: int, data: bytes = b"value", term: int = 1) -> Entry:
 
 
 def position(index: int, term: int = 1) -> SnapshotMeta:
-    """Of ``entry(index, term=term)``."""
+    """Return the snapshot metadata that matches ``entry(index, term=term)``."""
     return SnapshotMeta(Index(index), Term(term), index * 10)
 
 
@@ -59,37 +59,37 @@ def open_wal(
     cluster_id: str = CLUSTER,
     node_id: NodeId = NODE,
 ) -> tuple[Wal, WalRecoveryState]:
-    """Open a log as ``open_storage`` does, but don't require snapshots of the entries that it has dropped."""
+    """Open a log as ``open_storage`` does, but don't require a snapshot that covers compacted entries."""
     owner = OwningNode(cluster_id, node_id)
     recovery, _ = recover_log_and_check_truncation(files, directory, owner)
     return Wal.open_for_append(files, directory, owner, recovery, segment_bytes), recovery
 
 
 def segments_in(files: FileSystem, directory: Path = DIRECTORY) -> list[Path]:
-    """The oldest first."""
+    """List the segments, oldest first."""
     return require_consecutive_segments(directory, files.list_directory(directory))
 
 
 def written(files: FileSystem, path: Path) -> bytes:
-    """The content of an intact segment, without the unused space at its end."""
+    """Read an intact segment, without the unused space at its end."""
     data = files.read(path)
     *_, (last, _) = find_commit_records(data, FILE_HEADER_BYTES, decode_segment_header(data, path).salt)
     return data[: last.end]
 
 
 def apply(log: RecoveredLog, writes: Sequence[StorageWrite]) -> RecoveredLog:
-    """The model: what ``log`` becomes by ``writes``, said in the plainest way."""
+    """Return the expected state of ``log`` after ``writes``. This is the reference model of the WAL."""
     hard_state = log.hard_state
     boundary = log.boundary
     entries = log.entries
-    for one in writes:
-        hard_state = one.hard_state or hard_state
-        if one.boundary is not None:
-            ends = [boundary, *(SnapshotMeta(e.index, e.term, e.time_ms) for e in entries)]
-            if all((e.index, e.term) != (one.boundary.index, one.boundary.term) for e in ends):
-                boundary = one.boundary
+    for update in writes:
+        hard_state = update.hard_state or hard_state
+        if update.boundary is not None:
+            positions = [boundary, *(SnapshotMeta(e.index, e.term, e.time_ms) for e in entries)]
+            if all((e.index, e.term) != (update.boundary.index, update.boundary.term) for e in positions):
+                boundary = update.boundary
                 entries = []
-        for new in one.entries:
+        for new in update.entries:
             entries = [*(old for old in entries if old.index < new.index), new]
     return RecoveredLog(hard_state, boundary, entries)
 

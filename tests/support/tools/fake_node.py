@@ -1,4 +1,4 @@
-"""An HTTP server in memory that stands in for a node, for the tests of the nemesis' clients."""
+"""An in-memory HTTP server that fakes a node, for testing the nemesis clients."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 @asynccontextmanager
 async def server(handler: Handler) -> AsyncIterator[Connection]:
-    """A server in place of a node. Yields a connection to it."""
+    """Run a fake node that serves requests with ``handler``, and yield a connection to it."""
     runner = web.ServerRunner(web.Server(handler))
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", PORT).start()

@@ -1,4 +1,4 @@
-"""Short ways to write requests and change logs in tests of the checkers."""
+"""Builders of requests and change logs, for testing the nemesis checkers."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from tools.nemesis.request_log import Request, RevisionTimes, seen_revisions
 
 
 def request(kind: str, call: float, end: float, **fields: Any) -> Request:
-    """A successful request, unless ``fields`` say otherwise."""
+    """Build a request, which is successful unless ``fields`` override the outcome."""
     defaults = {"client": "c.1", "outcome": RecordedOutcome.OK, "status": 200}
     return Request(kind=kind, call=call, end=end, **{**defaults, **fields})
 
 
 def unknown(kind: str, call: float, **fields: Any) -> Request:
-    """A request without a response."""
+    """Build a request that received no response."""
     return request(kind, call, math.inf, outcome=RecordedOutcome.UNKNOWN, status=0, **fields)
 
 
 def change_log(*changes: tuple[int, str, str | None] | tuple[int, str, str | None, int]) -> ChangeLog:
-    """From (revision, key, value, optional lease). Create revisions and versions are filled in."""
+    """Build a log from (revision, key, value, optional lease), deriving create revisions and versions."""
     complete: list[Change] = []
     for revision, key, value, *lease in changes:
         old = ChangeLog(complete).at(key, revision - 1)
@@ -38,18 +38,18 @@ def change_log(*changes: tuple[int, str, str | None] | tuple[int, str, str | Non
 
 
 def final_data(log: ChangeLog) -> Data:
-    """The keys after the last change."""
+    """Return the contents of the store after the last change."""
     changes = filter(None, (log.at(key, log.last_revision) for key in log.of_key))
     return {
-        each.key.encode(): Item(
-            (each.value or "").encode(), each.create_revision, each.revision, each.version
+        change.key.encode(): Item(
+            (change.value or "").encode(), change.create_revision, change.revision, change.version
         )
-        for each in changes
+        for change in changes
     }
 
 
 def all_violations(workload: ModuleType, requests: Sequence[Request], log: ChangeLog) -> list[str]:
-    """Of both checks of a workload."""
+    """Run both checks of ``workload``, and return their violations."""
     return [
         *workload.check_responses(requests, final_data(log)),
         *workload.check(requests, log, revision_times(*requests)),

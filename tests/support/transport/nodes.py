@@ -1,4 +1,4 @@
-"""Peers: networks that record what they are told, and a raw peer that can say anything."""
+"""Peer networks that record their callbacks, and raw connections for sending them arbitrary data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raftkv.transport.wire.control_frames import Hello, encode_hello
 from raftkv.transport.wire.frames import PROTOCOL_VERSION
 from tests.support.waiting import DEADLINE_S
 
-# Links are retried quickly, and they don't time out on a busy machine.
+# Links reconnect quickly, and don't time out on a busy machine.
 QUICK = LinkLimits(
     backoff_min_ms=5,
     backoff_max_ms=40,
@@ -33,13 +33,13 @@ NOWHERE = "127.0.0.1:1"
 
 
 def identity(node: str, *, cluster: str = "c1", **more: Any) -> Hello:
-    """The hello of ``node``, without a receiver."""
+    """Build the hello of ``node``, without a receiver."""
     return hello(node, cluster_id=cluster, receiver="", **more)
 
 
 def hello(node: str = "n2", **fields: Any) -> Hello:
-    """A sound hello to n1, but for ``fields``."""
-    sound: dict[str, Any] = {
+    """Build a valid hello to n1, with ``fields`` as overrides."""
+    defaults: dict[str, Any] = {
         "version": PROTOCOL_VERSION,
         "cluster_id": "c1",
         "node_id": node,
@@ -48,7 +48,7 @@ def hello(node: str = "n2", **fields: Any) -> Hello:
         "client_url": f"http://{node}:8001",
     }
     return Hello(
-        **{**sound, **fields, "recent_incarnations": tuple(fields.get("recent_incarnations", {}).items())}
+        **{**defaults, **fields, "recent_incarnations": tuple(fields.get("recent_incarnations", {}).items())}
     )
 
 
@@ -57,7 +57,7 @@ def envelope(sender: str, receiver: str, number: int = 0, message: Message | Non
 
 
 class Node:
-    """A PeerNetwork, and what it told: ``frames``, ``lost`` and ``changes`` in order."""
+    """A ``PeerNetwork`` whose callbacks are recorded in order, in ``frames``, ``lost`` and ``changes``."""
 
     def __init__(
         self,
@@ -72,12 +72,12 @@ class Node:
         certificates: CertificateReloader | None = None,
         **more: Any,
     ) -> None:
-        """``more``: of its identity."""
+        """Create the network. Extra keyword arguments are fields of its hello."""
         self.name = NodeId(name)
         self.frames: list[Sequence[Envelope]] = []
         self.lost: list[NodeId] = []
         self.changes: list[tuple[str, str, bool]] = []
-        self.acknowledged = 0  # by any peer
+        self.acknowledged = 0  # the acknowledged index that is reported for every peer
         self.bulk_up: list[NodeId] = []
         self.network = PeerNetwork(
             identity(name, cluster=cluster, incarnation_number=incarnation_number, **more),
@@ -98,7 +98,7 @@ class Node:
         self.network.set_peers({NodeId(peer): address for peer, address in peers.items()})
 
     def last_index(self) -> int:
-        """Called for each hello that this node writes."""
+        """Return the last log index. The network calls this for each hello that it sends."""
         return 0
 
     @property
@@ -114,16 +114,20 @@ class Node:
         self.network.set_peers({other.name: other.address for other in others}, own_address)
 
     def move_peer(self, node: str, address: str) -> None:
-        """The membership has a new address for ``node``."""
+        """Change the address of ``node``, as a membership change would."""
         moved(self.network, node, address)
 
     @property
     def envelopes(self) -> list[Envelope]:
-        return [one for frame in self.frames for one in frame]
+        return [incoming for frame in self.frames for incoming in frame]
 
     @property
     def rounds(self) -> list[int]:
-        return [one.message.round for one in self.envelopes if isinstance(one.message, HeartbeatReply)]
+        return [
+            incoming.message.round
+            for incoming in self.envelopes
+            if isinstance(incoming.message, HeartbeatReply)
+        ]
 
     def connected(self) -> bool:
         return all(view.connected for view in self.network.get_peer_views())
@@ -137,7 +141,7 @@ def moved(network: PeerNetwork, node: str, address: str) -> None:
 
 @asynccontextmanager
 async def running(*nodes: Node) -> AsyncIterator[None]:
-    """Started, and told each other's real ports; closed at the end."""
+    """Start ``nodes``, give them each other's real ports, and close them on exit."""
     try:
         for node in nodes:
             await node.network.start()
@@ -147,8 +151,9 @@ async def running(*nodes: Node) -> AsyncIterator[None]:
                     node.move_peer(other.name, other.address)
         yield
     finally:
-        # NB: asyncio (3.11) leaks a connection that is accepted in the very turn in which its server closes.
-        # Between processes nobody sees that, here it is a warning: so all stop calling each other first.
+        # asyncio (3.11) leaks a connection that is accepted in the same loop iteration in which its server
+        # closes. That goes unnoticed between processes, but causes a warning here, so close all outgoing
+        # links first.
         for node in nodes:
             node.network._registry.stop_reporting_lost_links()
             for link in list(node.network._outgoing_links.values()):
@@ -164,13 +169,13 @@ def pair(**settings: Any) -> tuple[Node, Node]:
 
 
 def free_port() -> int:
-    """One that nobody listens on now."""
+    """Return a port that is currently unused."""
     return reserve_ports(1)[0]
 
 
 @asynccontextmanager
 async def raw_link(node: Node) -> AsyncIterator[aiohttp.ClientWebSocketResponse]:
-    """A WebSocket to ``node``'s peer port that has said nothing yet."""
+    """Open a WebSocket to ``node``'s peer port, without sending a hello."""
     async with (
         aiohttp.ClientSession() as session,
         session.ws_connect(f"http://{node.address}{LINK_PATH}", autoclose=False) as socket,
@@ -179,20 +184,20 @@ async def raw_link(node: Node) -> AsyncIterator[aiohttp.ClientWebSocketResponse]
 
 
 async def greeted(socket: aiohttp.ClientWebSocketResponse, **fields: Any) -> None:
-    """Say hello, and take the answer."""
+    """Send a hello, and wait for the response."""
     await socket.send_bytes(encode_hello(hello(**fields)))
-    answer = await received(socket)
-    assert answer.type is aiohttp.WSMsgType.BINARY, answer
+    response = await received(socket)
+    assert response.type is aiohttp.WSMsgType.BINARY, response
 
 
 async def received(socket: aiohttp.ClientWebSocketResponse) -> aiohttp.WSMessage:
-    """NB: not ``receive(timeout)``, which starts anew at every ping."""
+    """Receive a message within the deadline. ``receive(timeout)`` would restart its timer at every ping."""
     async with asyncio.timeout(DEADLINE_S):
         return await socket.receive()
 
 
 async def close_of(socket: aiohttp.ClientWebSocketResponse) -> tuple[int, str]:
-    """The code and reason the other side closes with."""
+    """Wait for the peer to close the WebSocket, and return the close code and reason."""
     message = await received(socket)
     assert message.type is aiohttp.WSMsgType.CLOSE, message
     return message.data, message.extra or ""
@@ -200,14 +205,14 @@ async def close_of(socket: aiohttp.ClientWebSocketResponse) -> tuple[int, str]:
 
 @asynccontextmanager
 async def silent_server() -> AsyncIterator[str]:
-    """Takes connections and never says or reads a thing; its address."""
+    """Run a server that accepts connections but never reads or writes, and yield its address."""
     writers: list[asyncio.StreamWriter] = []
 
-    def keep(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writers.append(writer)
         writer.transport.pause_reading()  # type: ignore[attr-defined]
 
-    server = await asyncio.start_server(keep, "127.0.0.1", 0)
+    server = await asyncio.start_server(on_connection, "127.0.0.1", 0)
     try:
         host, port = server.sockets[0].getsockname()
         yield f"{host}:{port}"
@@ -219,7 +224,7 @@ async def silent_server() -> AsyncIterator[str]:
 
 
 async def talk(node: Node, data: bytes, *, eof: bool = False) -> bytes:
-    """Send ``data`` to the peer port as it is, and read the head of the answer, or what there is of it."""
+    """Send raw ``data`` to the peer port, and return the response head, which may be incomplete."""
     reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
     try:
         writer.write(data)
@@ -236,19 +241,19 @@ async def talk(node: Node, data: bytes, *, eof: bool = False) -> bytes:
 
 
 def listening(name: str, peers: dict[str, str] | None = None, **settings: Any) -> Node:
-    """A node that says where it listens."""
+    """Create a node that advertises its peer address."""
     port = free_port()
     return Node(name, peers or {}, port=port, peer_address=f"127.0.0.1:{port}", **settings)
 
 
 def frame(payload: bytes) -> bytes:
-    """A binary WebSocket frame (RFC 6455, section 5.2), for tests that decide how the stream is cut."""
+    """Encode a binary WebSocket frame (RFC 6455, section 5.2), for tests that split the stream themselves."""
     size = len(payload)
-    key = bytes(4)
+    masking_key = bytes(4)
     if size < 126:
-        return bytes([0x82, 0x80 | size]) + key + payload
+        return bytes([0x82, 0x80 | size]) + masking_key + payload
     code, length_bytes = (126, 2) if size < 1 << 16 else (127, 8)
-    return bytes([0x82, 0x80 | code]) + size.to_bytes(length_bytes) + key + payload
+    return bytes([0x82, 0x80 | code]) + size.to_bytes(length_bytes) + masking_key + payload
 
 
 def write(socket: aiohttp.ClientWebSocketResponse, data: bytes) -> None:

@@ -1,4 +1,4 @@
-"""A sender and a receiver of snapshots."""
+"""A sender and a fake receiver, for testing snapshot transfers."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ N2 = NodeId("n2")
 
 @dataclass
 class Receiver:
-    """n1's side: takes what comes, or does what the test says."""
+    """The receiver on n1. It records snapshots, unless it is configured to reject, skip or hang."""
 
     refuses: SnapshotRejected | None = None
     refuses_chunk: SnapshotRejected | None = None
     needs: bool = True
-    hangs: bool = False  # at the end
+    hangs: bool = False  # in ``finish``
     offers: list[tuple[NodeId, SnapshotOffer]] = field(default_factory=list)
     chunks: list[bytes] = field(default_factory=list)
     ends: list[str] = field(default_factory=list)
@@ -55,8 +55,9 @@ class Receiver:
 
 @asynccontextmanager
 async def pair(receiving: Receiver, *, cluster: str = "c1") -> AsyncIterator[tuple[PeerNetwork, str]]:
-    """n2's network, and n1's address, whose snapshots go to ``receiving``. NB: n2 is never started: no
-    link.
+    """Yield n2's network and the address of n1, which passes snapshots to ``receiving``.
+
+    n2 is never started, so there is no link between the nodes.
     """
     receiver = PeerNetwork(
         identity("n1"),

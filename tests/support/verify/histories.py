@@ -32,8 +32,8 @@ def any_action(random: Random, keys: int, revision: int) -> Action:
     condition = None
     if random.random() < 0.4:
         kind = random.choice(list(ConditionKind))
-        wanted = tuple(random.randrange(revision + 2) for _ in range(random.randint(1, 2)))
-        condition = Condition(kind, wanted if "revision" in kind else ())
+        revisions = tuple(random.randrange(revision + 2) for _ in range(random.randint(1, 2)))
+        condition = Condition(kind, revisions if "revision" in kind else ())
     match random.randrange(10):
         case 0 | 1 | 2 | 3:
             return Put(key, b"%d" % random.randrange(6), condition)
@@ -45,24 +45,27 @@ def any_action(random: Random, keys: int, revision: int) -> Action:
 
 
 def history(random: Random, size: int, *, keys: int, lost: float, overlap: float) -> History:
-    """A legal one: operation i takes effect at moment i, unless its answer is lost and it never happens."""
+    """Generate a linearizable history, in which operation i takes effect at time i.
+
+    An operation whose response is lost may not take effect at all.
+    """
     machine = Machine()
-    made: History = []
+    operations: History = []
     revision = 0
-    for moment in range(size):
+    for index in range(size):
         action = any_action(random, keys, revision)
-        call = moment - random.random() * overlap
-        end = moment + random.random() * overlap
+        call = index - random.random() * overlap
+        end = index + random.random() * overlap
         if random.random() < lost:
             if random.random() < 0.6:
                 machine.do(action)
-            made.append(Operation(f"c{moment}", action, call, LOST, RecordedOutcome.UNKNOWN))
+            operations.append(Operation(f"c{index}", action, call, LOST, RecordedOutcome.UNKNOWN))
             continue
         result = machine.do(action)
         revision = result.revision or 0
-        made.append(Operation(f"c{moment}", action, call, end, RecordedOutcome.OK, result))
-    random.shuffle(made)
-    return made
+        operations.append(Operation(f"c{index}", action, call, end, RecordedOutcome.OK, result))
+    random.shuffle(operations)
+    return operations
 
 
 def without_revisions(result: Result | None) -> Result | None:
@@ -81,8 +84,9 @@ def without_revisions(result: Result | None) -> Result | None:
 
 
 def hopeless() -> History:
-    """Forty concurrent puts, reads of some, and at last a read of a value that nobody wrote: an order must be
-    sought among all their permutations.
+    """Build a history that makes a naive search try every permutation of its writes.
+
+    It has 40 concurrent puts, followed by a read of a value that was never written.
     """
     puts = [put(f"c{n}", f"a={n}", n / 100, 10 + n / 100) for n in range(40)]
     return [*puts, get("r", "a=nobody", 20, 21)]

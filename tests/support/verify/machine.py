@@ -1,4 +1,4 @@
-"""raftkv's own state machine as the sequential truth: what must come of actions, one after the other."""
+"""A test oracle that computes expected results by applying actions sequentially to raftkv's state machine."""
 
 from __future__ import annotations
 

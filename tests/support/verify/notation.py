@@ -1,4 +1,4 @@
-"""A short way to write histories down: ``put("c1", "a=1", 0, 3, rev=1)`` asked at 0, answered at 3."""
+"""A compact notation for histories: ``put("c1", "a=1", 0, 3, rev=1)`` starts at time 0 and returns at 3."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raftkv.verify.history import (
     WriteResult,
 )
 
-LOST = math.inf  # as an end: no answer came
+LOST = math.inf  # the end time of an operation that received no response
 ABSENT = Condition(ConditionKind.ABSENT)
 
 
@@ -39,7 +39,7 @@ def operation(client: str, action: Action, call: float, end: float, result: Resu
 
 def put(
     client: str,
-    what: str,
+    spec: str,
     call: float,
     end: float,
     rev: int | None = None,
@@ -48,8 +48,11 @@ def put(
     version: int | None = None,
     refused_at: int | None = None,
 ) -> Operation:
-    """``refused_at``: the mod_revision that a 412 told. An ``end`` of LOST makes the outcome unknown."""
-    key, value = what.encode().split(b"=")
+    """Build a put from a ``spec`` such as ``a=1``.
+
+    ``refused_at`` is the mod_revision in a 412 response. An ``end`` of ``LOST`` makes the outcome unknown.
+    """
+    key, value = spec.encode().split(b"=")
     result: Result | None = (
         WriteResult(rev, version) if refused_at is None else ConditionNotMet(refused_at, rev)
     )
@@ -65,7 +68,7 @@ def delete(
 
 def get(
     client: str,
-    what: str,
+    spec: str,
     call: float,
     end: float,
     rev: int | None = None,
@@ -74,16 +77,16 @@ def get(
     version: int | None = None,
     stale: bool = False,
 ) -> Operation:
-    """``what``: ``a=1`` read 1, ``a`` found nothing."""
-    key, there, value = what.encode().partition(b"=")
-    item = Item(value, None, mod, version) if there else None
+    """Build a read. The ``spec`` ``a=1`` means that it returned 1, and ``a`` that the key was absent."""
+    key, separator, value = spec.encode().partition(b"=")
+    item = Item(value, None, mod, version) if separator else None
     return operation(client, Get(key, stale), call, end, ReadResult(item, rev))
 
 
 def page(
-    client: str, what: str, call: float, end: float, rev: int, *, limit: int = 100, more: bool = False
+    client: str, spec: str, call: float, end: float, rev: int, *, limit: int = 100, more: bool = False
 ) -> Operation:
-    """``what``: ``a=1 b=2`` is what it listed, of all keys."""
-    pairs = [word.encode().split(b"=") for word in what.split()]
+    """Build a listing of the whole key range that returned the items in ``spec``, such as ``a=1 b=2``."""
+    pairs = [word.encode().split(b"=") for word in spec.split()]
     items = tuple((key, Item(value)) for key, value in pairs)
     return operation(client, List(limit=limit), call, end, ListResult(items, more, rev))

@@ -1,1 +1,1 @@
-"""What benchmarks and end-to-end tests share: clusters, load, measurements and reports."""
+"""Code shared by benchmarks and end-to-end tests: clusters, load, measurements and reports."""

@@ -1,4 +1,4 @@
-"""Write results into pages of docs/. Each benchmark replaces its own section, between two HTML comments."""
+"""Publishing of results in docs/. Each benchmark replaces its own section, between two HTML comments."""
 
 from __future__ import annotations
 
@@ -20,8 +20,9 @@ BENCHMARKS = Path(__file__).parents[3] / "docs" / "reference" / "benchmarks.md"
 
 
 def write_section(script: str, parts: Sequence[str], page: Path | None = None) -> None:
-    """Replace the section of ``script`` in ``page`` (default: ``BENCHMARKS``). Raises RunError without
-    one.
+    """Replace the section of ``script`` in ``page`` (default: ``BENCHMARKS``).
+
+    Raises RunError if the page has no such section.
     """
     page = page or BENCHMARKS
     begin = f"<!-- {script}: begin -->\n"
@@ -34,18 +35,18 @@ def write_section(script: str, parts: Sequence[str], page: Path | None = None) -
 
 
 def rounded(value: float) -> str:
-    """With three significant digits. NaN stands for a measurement that failed."""
+    """Format a value with three significant digits. NaN stands for a failed measurement."""
     return "failed" if math.isnan(value) else f"{float(f'{value:.3g}'):,g}"
 
 
 def require_matplotlib() -> None:
-    """Raises RunError if it isn't installed."""
+    """Raise RunError if matplotlib isn't installed."""
     if importlib.util.find_spec("matplotlib") is None:
         raise RunError("--write needs matplotlib: uv pip install -c requirements.lock matplotlib")
 
 
 def pyplot() -> Any:
-    """matplotlib's, without a display."""
+    """Import matplotlib's pyplot with a headless backend."""
     import matplotlib as mpl  # noqa: PLC0415
 
     mpl.use("Agg")
@@ -55,7 +56,7 @@ def pyplot() -> Any:
 
 
 def environment(details: str) -> str:
-    """Date, machine, ``details`` and load average, wrapped."""
+    """Return a wrapped paragraph with the date, machine, ``details`` and load average."""
     text = (
         f"{time.strftime('%Y-%m-%d')}; {_processor()}, {os.cpu_count()} cores shared by stores and load, "
         f"{platform.system()} {platform.release()}, {interpreter()}; "
@@ -65,8 +66,9 @@ def environment(details: str) -> str:
 
 
 def interpreter() -> str:
-    """The Python version. Says so if it was built without optimizations, as pyenv does by default: pure
-    Python code then takes twice as long.
+    """Return the Python version, with a note if it was built without optimizations.
+
+    That is pyenv's default, and makes pure Python code take twice as long.
     """
     version = f"Python {platform.python_version()}"
     # Debian's build is optimized, but has neither this flag nor this option.

@@ -1,4 +1,4 @@
-"""Stores of several groups of nodes."""
+"""Sharded stores that consist of several groups of nodes."""
 
 from __future__ import annotations
 
@@ -11,31 +11,32 @@ from pathlib import Path
 from tools.bench.common.harness import Cluster, RunError, running_cluster
 
 MOVE_DEADLINE_S = 120.0
-POLL_S = 0.2  # the table of shards is large
+POLL_S = 0.2  # the shard table is large
 
 
 @asynccontextmanager
 async def running_groups(directory: Path | None, count: int) -> AsyncIterator[list[Cluster]]:
-    """Start the groups g1, g2, ... of three nodes each. The first has all shards. ``directory``: as in
-    ``running_cluster``.
+    """Start the groups g1, g2, ... of three nodes each. The first group owns all shards.
+
+    ``directory`` is passed to ``running_cluster``.
     """
     async with AsyncExitStack() as stack:
         groups = [await stack.enter_async_context(running_cluster(directory)) for _ in range(count)]
         for number, group in enumerate(groups[1:], 2):
-            joined = {"name": f"g{number}", "urls": [node.url for node in group.nodes]}
-            await change(groups[0], "POST", "/v1/groups", joined)
+            body = {"name": f"g{number}", "urls": [node.url for node in group.nodes]}
+            await change(groups[0], "POST", "/v1/groups", body)
         yield groups
 
 
 async def change(home: Cluster, method: str, path: str, body: object = None) -> None:
-    """Change groups or shards. Raises RunError."""
+    """Send a request that changes groups or shards. Raises RunError if it fails."""
     reply = await home.request(method, home.nodes[0], path, json=body)
     if reply.status != 200:
         raise RunError(f"{method} {path}: {reply.status} {reply.raw.decode()}")
 
 
 async def until_settled(home: Cluster) -> list[str]:
-    """Wait until no shard moves. Return the owner of each. Raises RunError."""
+    """Wait until no shard is moving, and return each shard's owner. Raises RunError on timeout."""
     deadline = time.monotonic() + MOVE_DEADLINE_S
     while time.monotonic() < deadline:
         shards = (await home.request("GET", home.nodes[0], "/v1/shards")).body["shards"]

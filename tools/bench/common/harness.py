@@ -1,4 +1,4 @@
-"""Run clusters of real ``raftkv serve`` processes, with their data on a real disk."""
+"""Harness for clusters of real ``raftkv serve`` processes, with their data on a real disk."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.cluster import harness
 from tests.support.cluster.harness import Node
 
 POLL_S = 0.02
-# fsync costs nothing there, so measurements would be misleading.
+# fsync is free on these filesystems, so measurements would be misleading.
 MEMORY_FILESYSTEMS = frozenset({"tmpfs", "ramfs"})
 
 
@@ -36,7 +36,7 @@ class Host:
 
 
 class StandaloneNode(Node):
-    """Started like a user would start it."""
+    """A node that is started from the command line, as a user would, instead of being forked."""
 
     is_forked = False
 
@@ -57,11 +57,14 @@ async def running_cluster(
     options: Sequence[str] = (),
     hosts: Sequence[Host] = (),
 ) -> AsyncIterator[Cluster]:
-    """Start a cluster and wait for its leader. At the end, stop the nodes and remove their data.
+    """Start a cluster and wait for its leader. On exit, stop the nodes and remove their data.
 
-    ``directory``: parent of the temporary data directory. ``prepare``: called with the nodes before they
-    start. ``options``: further options of ``raftkv serve``. ``hosts``: one for each node, instead of
-    ``size``.
+    Args:
+        directory: Parent of the temporary data directory.
+        size: Number of nodes.
+        prepare: Called with the nodes before they start.
+        options: Additional options for ``raftkv serve``.
+        hosts: One host for each node. Overrides ``size``.
     """
     root = make_directory(directory)
     kind = filesystem(root)
@@ -76,9 +79,10 @@ async def running_cluster(
 
 
 def place(nodes: Sequence[Node], hosts: Sequence[Host], scheme: str = "") -> None:
-    """Assign hosts to nodes that aren't started. ``scheme``: of the URLs in etcd's list of the cluster."""
+    """Assign hosts to nodes before they start. etcd needs a URL ``scheme`` in its member list."""
     for node, host in zip(nodes, hosts, strict=True):
-        node.host, node.program = host.ip, (*host.command_prefix, *node.program)
+        node.host = host.ip
+        node.program = (*host.command_prefix, *node.program)
     cluster = ",".join(f"{node.name}={scheme}{node.peer_address}" for node in nodes)
     for node in nodes:
         node.cluster = cluster
@@ -92,7 +96,7 @@ def make_session() -> aiohttp.ClientSession:
 
 @asynccontextmanager
 async def started(cluster: AnyCluster) -> AsyncIterator[AnyCluster]:
-    """Start the nodes. At the end, stop them, and remove their data unless ``keep_data`` is set."""
+    """Start the nodes. On exit, stop them, and remove their data unless ``keep_data`` is set."""
     async with cluster.session:
         try:
             for node in cluster.nodes:
@@ -110,19 +114,19 @@ async def started(cluster: AnyCluster) -> AsyncIterator[AnyCluster]:
 
 
 def make_directory(parent: Path | None) -> Path:
-    """A temporary directory. By default in /var/tmp: /tmp is often in memory."""
+    """Create a temporary directory, by default in /var/tmp, because /tmp is often in memory."""
     parent = parent or next((p for p in (Path("/var/tmp"),) if p.is_dir()), Path(tempfile.gettempdir()))
     return Path(tempfile.mkdtemp(prefix="raftkv-run-", dir=parent))
 
 
 def filesystem(path: Path) -> str:
-    """The type of the filesystem that holds ``path``; ``unknown`` without /proc."""
+    """Return the type of the filesystem that holds ``path``, or ``unknown`` without /proc."""
     try:
         mounts = [line.split()[1:3] for line in Path("/proc/mounts").read_text().splitlines()]
     except OSError:
         return "unknown"
     resolved = path.resolve()
-    matching = [(len(point), kind) for point, kind in mounts if resolved.is_relative_to(point)]
+    matching = [(len(mount), fs_type) for mount, fs_type in mounts if resolved.is_relative_to(mount)]
     return max(matching)[1] if matching else "unknown"
 
 
@@ -137,7 +141,7 @@ class _HelpFormatter(argparse.ArgumentDefaultsHelpFormatter):
 
 
 def make_parser(name: str, description: str) -> argparse.ArgumentParser:
-    """A parser that shows defaults, with the option that all benchmarks and end-to-end tests have."""
+    """Create a parser that shows defaults in its help, and has the common ``--directory`` option."""
     parser = argparse.ArgumentParser(prog=name, description=description, formatter_class=_HelpFormatter)
     parser.add_argument(
         "--directory", type=Path, metavar="DIR", help="where to put temporary data; must be on a real disk"

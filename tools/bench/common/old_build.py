@@ -1,4 +1,4 @@
-"""Build a revision of raftkv from git, in its own virtual environment."""
+"""Cached builds of raftkv's git revisions, each in its own virtual environment."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ def cached_build(revision: str) -> Path:
     builds = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "raftkv-builds"
     builds.mkdir(parents=True, exist_ok=True)
     directory = builds / "-".join((commit, sys.implementation.cache_tag, *EXTRAS))
-    finished = directory / "raftkv"
+    command_link = directory / "raftkv"
 
     # All checkouts of the user share the cache.
     with (builds / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not finished.exists():
+        if not command_link.exists():
             say(f"Building {title}")
             shutil.rmtree(directory, ignore_errors=True)
-            finished.symlink_to(_build(commit, directory))
-    return finished.resolve()
+            command_link.symlink_to(_build(commit, directory))
+    return command_link.resolve()
 
 
 def _build(commit: str, directory: Path) -> Path:
-    """Install ``commit`` in ``directory``, with the dependencies that it has locked. Return its command."""
+    """Install ``commit`` and its locked dependencies in ``directory``. Return the ``raftkv`` command."""
     sources = directory / "sources"
     run_step("git", "clone", "--quiet", "--shared", "--no-checkout", str(REPOSITORY), str(sources))
     run_step("git", "-C", str(sources), "checkout", "--quiet", "--detach", commit)
@@ -54,13 +54,13 @@ def _build(commit: str, directory: Path) -> Path:
 
 
 def run_step(*command: str) -> bytes:
-    """Run a step of a build, and return its output."""
+    """Run a build step, and return its output."""
     try:
-        done = subprocess.run(command, capture_output=True, timeout=BUILD_DEADLINE_S, check=False)
-    except (OSError, subprocess.TimeoutExpired) as problem:
-        raise RunError(f"{' '.join(command)}: {problem}") from problem
-    if done.returncode:
+        step = subprocess.run(command, capture_output=True, timeout=BUILD_DEADLINE_S, check=False)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise RunError(f"{' '.join(command)}: {error}") from error
+    if step.returncode:
         raise RunError(
-            f"{' '.join(command)}: {(done.stderr or done.stdout).decode(errors='replace').strip()[-1000:]}"
+            f"{' '.join(command)}: {(step.stderr or step.stdout).decode(errors='replace').strip()[-1000:]}"
         )
-    return done.stdout
+    return step.stdout

@@ -1,8 +1,8 @@
-"""Open-loop load: requests are sent at a fixed rate, whether or not earlier ones have been answered.
+"""Open-loop load: requests are sent at a fixed rate, whether or not earlier ones have completed.
 
-wrk is a closed loop: it waits for a response before it sends the next request, so that a stall of the store
-delays few requests ("coordinated omission"). Here, every request is due at its own time, and its latency
-counts from then. It includes waiting for a free connection, and up to a millisecond of this program's delay.
+wrk is a closed loop: it waits for a response before it sends the next request, so a stall of the store delays
+few requests ("coordinated omission"). Here, each request's latency is measured from its scheduled time. That
+includes waiting for a free connection, and up to a millisecond of this program's own delay.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ class RequestQueue:
     """Sends due requests over free connections, and records latencies."""
 
     def __init__(self, make_request: Callable[[], bytes]) -> None:
-        """``make_request`` returns a complete HTTP/1.1 request."""
+        """Create an empty queue. ``make_request`` returns a complete HTTP/1.1 request."""
         self.latencies_ms: list[float] = []
         self.errors = 0  # error responses
         self.first_error = b""
         self._make_request = make_request
-        self._due_s: deque[float] = deque()  # by ``perf_counter``
+        self._due_s: deque[float] = deque()  # ``perf_counter`` timestamps
         self._free: deque[Connection] = deque()
 
     def add(self, due_s: float) -> None:
@@ -42,12 +42,12 @@ class RequestQueue:
         self._send()
 
     def release(self, connection: Connection) -> None:
-        """``connection`` can take a request."""
+        """Make ``connection`` available for the next request."""
         self._free.append(connection)
         self._send()
 
     def unanswered(self, connections: int) -> int:
-        """Requests that are queued or sent. ``connections``: how many there are in total."""
+        """Count the queued and in-flight requests, given the total number of ``connections``."""
         return len(self._due_s) + connections - len(self._free)
 
     def _send(self) -> None:
@@ -56,7 +56,7 @@ class RequestQueue:
 
 
 class Connection(asyncio.Protocol):
-    """An HTTP connection. If it is lost, its request counts as unanswered."""
+    """An HTTP connection. If it is lost, its request stays pending and counts as failed."""
 
     def __init__(self, queue: RequestQueue) -> None:
         self._queue = queue
@@ -88,14 +88,12 @@ class Connection(asyncio.Protocol):
 async def run_open_loop(
     address: str, make_request: Callable[[], bytes], per_second: float, during: Coroutine[None, None, None]
 ) -> Run:
-    """Send requests to HOST:PORT until ``during`` is done. Raises RunError if there is no response at
-    all.
-    """
+    """Send requests to HOST:PORT until ``during`` is done. Raises RunError if none gets a response."""
     host, _, port = address.partition(":")
     loop = asyncio.get_running_loop()
     queue = RequestQueue(make_request)
     opening = (loop.create_connection(lambda: Connection(queue), host, int(port)) for _ in range(CONNECTIONS))
-    connections = [await each for each in opening]
+    connections = [await attempt for attempt in opening]
     task = asyncio.create_task(during)
     started_s = perf_counter()
     sent = 0
@@ -124,9 +122,7 @@ async def run_open_loop(
 
 
 def percentile(values: Sequence[float], percent: float) -> float:
-    """The smallest value that is at least as large as ``percent`` of all. Raises RunError without
-    values.
-    """
+    """Return the nearest-rank percentile. Raises RunError if ``values`` is empty."""
     if not values:
         raise RunError("No request was answered")
     return sorted(values)[math.ceil(len(values) * percent / 100) - 1]

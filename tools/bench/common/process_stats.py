@@ -10,7 +10,7 @@ from tests.support.cluster.harness import Node
 
 
 def cpu_seconds(stat: Path) -> float:
-    """User and system time of a process or thread so far, from its ``stat`` file. Raises OSError."""
+    """Read the total user and system time of a process or thread from its ``stat`` file. Raises OSError."""
     text = stat.read_text()
     # Field 2 is the name in parentheses, which may contain spaces. utime and stime are fields 14 and 15.
     fields = text[text.rindex(")") + 2 :].split()
@@ -18,12 +18,12 @@ def cpu_seconds(stat: Path) -> float:
 
 
 def resident_bytes(pid: int) -> int:
-    """Resident memory. Raises OSError."""
+    """Return the resident memory of a process. Raises OSError."""
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 def written_bytes(pid: int) -> int:
-    """What a process has written to disk so far. Raises OSError."""
+    """Return the number of bytes that a process has written to disk. Raises OSError."""
     return int(Path(f"/proc/{pid}/io").read_text().partition("\nwrite_bytes:")[2].split()[0])
 
 
@@ -34,7 +34,7 @@ class CpuMeter:
         self._before = self._read(nodes)
 
     def used_s(self) -> dict[str, float]:
-        """CPU seconds by node; empty without /proc."""
+        """Return the CPU seconds by node name, or an empty dict without /proc."""
         now = self._read(list(self._before))
         return {node.name: now[node] - before for node, before in self._before.items() if node in now}
 
@@ -47,5 +47,5 @@ class CpuMeter:
 
 
 def load_average() -> float:
-    """Of the last minute."""
+    """Return the one-minute load average."""
     return os.getloadavg()[0]

@@ -1,4 +1,4 @@
-"""Fill raftkv or etcd with the keys that ``requests.lua`` uses."""
+"""Preloading of raftkv or etcd with the keys that ``requests.lua`` uses."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def write_keys(kind: str, url: str, keys: int, value_bytes: int) -> None:
 
 
 def _batch(kind: str, numbers: Iterable[int], value: bytes) -> tuple[str, str]:
-    """Path and body of a request that writes these keys."""
+    """Return the path and body of a request that writes these keys."""
     keys = [key_of(number) for number in numbers]
     if kind == "raftkv":
         text = value.decode()
@@ -46,5 +46,5 @@ def _batch(kind: str, numbers: Iterable[int], value: bytes) -> tuple[str, str]:
 
 
 def key_of(number: int) -> str:
-    """As in requests.lua."""
+    """Format a key in the same way as requests.lua."""
     return f"key{number:05}"

@@ -1,4 +1,4 @@
-"""Run the load generator wrk with the requests of ``requests.lua``."""
+"""Wrapper for the load generator wrk, with the requests of ``requests.lua``."""
 
 from __future__ import annotations
 
@@ -41,11 +41,16 @@ async def run_wrk(
     nodes: Sequence[Node] = (),
     owners: str = "",
 ) -> Run:
-    """Send requests to ``urls`` over ``connections``. Raises RunError.
+    """Generate load with wrk. Raises RunError if wrk fails.
 
-    ``request``: arguments of requests.lua. ``threads``: of wrk; default: one per URL. ``nodes``: measure
-    their CPU time. ``owners``: a digit for each key: the number of its URL, from 1. Default: any
-    key is used with any URL.
+    Args:
+        urls: Where to send the requests.
+        request: Arguments for requests.lua.
+        connections: Total number of connections.
+        seconds: Duration of the run.
+        threads: Number of wrk threads. By default, one per URL.
+        nodes: Nodes whose CPU time is measured.
+        owners: One digit per key: the 1-based index of its URL. By default, any key goes to any URL.
     """
     threads = threads or min(len(urls), connections)
     command = ["wrk", f"-t{threads}", f"-c{connections}", f"-d{seconds}s", "--timeout", "10s"]
@@ -71,7 +76,7 @@ async def run_wrk(
 
 
 async def output_of(command: Sequence[str], **environment: str) -> str:
-    """Standard output and error of a command. Raises RunError if it fails."""
+    """Run a command, and return its combined stdout and stderr. Raises RunError if it fails."""
     process = await asyncio.create_subprocess_exec(
         *command,
         stdout=asyncio.subprocess.PIPE,
@@ -85,7 +90,7 @@ async def output_of(command: Sequence[str], **environment: str) -> str:
 
 
 def require_tools(**packages: str) -> None:
-    """Raises RunError if a command is missing; ``packages``: Debian package by command."""
+    """Raise RunError if a command is missing. ``packages`` maps each command to its Debian package."""
     for tool, package in packages.items():
         if shutil.which(tool) is None:
             raise RunError(f"{tool} is not installed. Debian, Ubuntu: apt install {package}")

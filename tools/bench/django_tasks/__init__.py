@@ -1,1 +1,1 @@
-"""Django's tasks on raftkv, beside django-tasks-db on PostgreSQL."""
+"""Comparison of Django tasks on raftkv with django-tasks-db on PostgreSQL."""

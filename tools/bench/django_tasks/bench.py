@@ -1,4 +1,4 @@
-"""Measure Django's tasks per second with both backends. docs/reference/benchmarks.md has the settings."""
+"""Benchmark of Django task throughput with both backends. docs/reference/benchmarks.md has the settings."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ TASKS["database"] = {"BACKEND": "django_tasks_db.DatabaseBackend", "QUEUES": QUE
 
 
 def times_of_runs(runs: str, tasks: int) -> list[float]:
-    """Returns the sorted times of lines ``NUMBER SECONDS``. Raises RunError unless each task has one line."""
+    """Parse ``NUMBER SECONDS`` lines into sorted times. Raises RunError unless each task ran once."""
     lines = [line.split() for line in runs.splitlines()]
     counts = Counter(int(number) for number, _ in lines)
     for number in range(tasks):
@@ -44,7 +44,7 @@ def times_of_runs(runs: str, tasks: int) -> list[float]:
 
 
 def measure(project: Project, runs: Path, backend: str, case: str, tasks: int) -> float:
-    """Returns tasks per second. New workers first warm up with half as many tasks."""
+    """Measure tasks per second, after warming up new workers with half as many tasks."""
 
     def enqueue(numbers: range) -> float:
         return float(project.evaluate(f"enqueue({backend!r}, {numbers})"))
@@ -58,18 +58,18 @@ def measure(project: Project, runs: Path, backend: str, case: str, tasks: int) -
     enqueue(range(total if case == "backlog" else warm_up))
     workers = [project.start(f"{backend}-{number}", *COMMANDS[backend]) for number in range(WORKERS)]
     wait_for(warm_up)
-    began_s = enqueue(range(warm_up, total)) if case == "stream" else None
+    started_s = enqueue(range(warm_up, total)) if case == "stream" else None
     wait_for(total)
     for worker in workers:
         worker.process.terminate()
     for worker in workers:
         assert worker.process.wait(DEADLINE_S) == 0, worker.output()
     times_s = times_of_runs(runs.read_text(), total)
-    return tasks / (times_s[-1] - (began_s or times_s[warm_up - 1]))
+    return tasks / (times_s[-1] - (started_s or times_s[warm_up - 1]))
 
 
 def compare(programs: Programs, cluster: LocalCluster, options: argparse.Namespace) -> list[str]:
-    """Returns the lines of the report."""
+    """Measure both backends, and return the lines of the report."""
     database = Postgres(programs)
     runs = programs.directory / "runs"
     module = Path(__file__).with_name("tasks.py")
@@ -78,11 +78,11 @@ def compare(programs: Programs, cluster: LocalCluster, options: argparse.Namespa
     project.configure(f"{SETTINGS}RUNS = {str(runs)!r}\n")
     project.manage("migrate")
     rates = defaultdict(list)
-    for turn in range(options.repetitions):
+    for repetition in range(options.repetitions):
         for case in CASES:
-            for backend in list(ROWS)[:: -1 if turn % 2 else 1]:
+            for backend in list(ROWS)[:: -1 if repetition % 2 else 1]:
                 rates[backend, case].append(rate := measure(project, runs, backend, case, options.tasks))
-                say(f"turn {turn + 1}, {case}, {ROWS[backend]}: {rounded(rate)} tasks/s")
+                say(f"turn {repetition + 1}, {case}, {ROWS[backend]}: {rounded(rate)} tasks/s")
     lines = ["| backend | server | backlog, tasks/s | stream, tasks/s |", "|---|---|---:|---:|"]
     for backend, name in ROWS.items():
         lines.append(f"| {name} | {' | '.join(rounded(median(rates[backend, case])) for case in CASES)} |")
@@ -97,8 +97,8 @@ def compare(programs: Programs, cluster: LocalCluster, options: argparse.Namespa
 def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser("bench django", "Compare Django's tasks with django-tasks-db on PostgreSQL.")
     parser.add_argument("--python", default=">=3.12", help="the project's Python: a version or a program")
-    parser.add_argument("--tasks", type=int, default=1000, help="for each rate")
-    parser.add_argument("--repetitions", type=int, default=3, help="turns of each backend")
+    parser.add_argument("--tasks", type=int, default=1000, help="tasks per measurement")
+    parser.add_argument("--repetitions", type=int, default=3, help="runs of each backend")
     parser.add_argument("--write", action="store_true", help="update docs/reference/benchmarks.md")
     options = parser.parse_args(arguments)
     if options.tasks < 100 or options.repetitions < 1:

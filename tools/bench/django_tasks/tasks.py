@@ -1,4 +1,4 @@
-"""The module of tasks in the benchmark's project. It runs with that project's Python."""
+"""The tasks module of the benchmark's Django project. It runs with that project's Python."""
 
 import platform
 import time
@@ -16,12 +16,12 @@ def record(number: int) -> None:
 
 
 def enqueue(backend: str, numbers: range) -> float:
-    """Spreads tasks over the queues. Returns when that began, by the monotonic clock."""
+    """Distribute tasks over the queues, and return the monotonic start time."""
     by_queue = [record.using(backend=backend, queue_name=name) for name in settings.QUEUES]
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     for number in numbers:
         by_queue[number % len(by_queue)].enqueue(number)
-    return began_s
+    return started_s
 
 
 def versions() -> str:

@@ -1,1 +1,1 @@
-"""The queue beside rq and Celery: ``scripts/bench queues``."""
+"""Comparison of raftkv's queue with rq and Celery: ``scripts/bench queues``."""

@@ -1,7 +1,7 @@
-"""Measure the queue: writes for each job, and rates and latency beside rq and Celery on Redis.
+"""Queue benchmark: writes per job, and throughput and latency compared with rq and Celery on Redis.
 
-Goals: with 1 to 32 workers, two writes for a job of a backlog, and at most three if the workers wait for it.
-The comparison has no goal. docs/reference/benchmarks.md describes its settings.
+Goals, with 1 to 32 workers: two writes per job with a backlog, and at most three if the workers are idle. The
+comparison has no goal. docs/reference/benchmarks.md describes its settings.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ from tools.bench.queues.libraries import (
 from tools.bench.queues.tally import PROCESSES
 from tools.bench.queues.team import Team, running_team
 
-# A job is put and acknowledged. A worker that waits can't take it with its last acknowledgement.
+# A job needs one write to enqueue it and one to acknowledge it. An idle worker needs a third, because it
+# can't claim the job as part of its previous acknowledgement.
 BACKLOG_WRITES = 2
 WAITING_WRITES = 3
 COMPARED_WORKERS = 8
@@ -50,40 +51,43 @@ PRELOADED = [
 
 
 def count_writes(cluster: LocalCluster) -> tuple[float, float]:
-    """The revision of the store, and the commands that the nodes have written to the log."""
+    """Return the store's revision, and the number of commands that the nodes have written to the log."""
     urls = cluster.endpoints.split(",")
     pages = [urllib3.request("GET", f"{url}/metrics").data.decode() for url in urls]
     families = [family for page in pages for family in text_string_to_metric_families(page)]
-    samples = [each for family in families for each in family.samples]
+    samples = [sample for family in families for sample in family.samples]
     return (
         urllib3.request("GET", f"{urls[0]}/v1/kv?limit=1").json()["revision"],
-        sum(each.value for each in samples if each.name == "raftkv_batch_commands_sum"),
+        sum(sample.value for sample in samples if sample.name == "raftkv_batch_commands_sum"),
     )
 
 
 def measure_writes(cluster: LocalCluster, jobs: int, workers: int) -> list[str]:
-    """Returns the missed goals. The log also has the workers' leases, and commands that were postponed."""
+    """Measure writes per job, and return the missed goals.
+
+    The count of log commands also includes the workers' leases, and commands that were postponed.
+    """
     missed = []
-    with running_team(Raftkv(cluster.endpoints, f"writes-{workers}"), workers, jobs) as team:
-        # Even in a backlog, each worker needs a write to take its first job.
+    with running_team(Raftkv(cluster.endpoints, f"writes-{workers}"), workers, jobs) as workload:
+        # Even with a backlog, each worker needs a write to claim its first job.
         cases = {
-            "backlog": (team.backlog, BACKLOG_WRITES + workers / jobs),
-            "stream": (team.stream, WAITING_WRITES),
+            "backlog": (workload.backlog, BACKLOG_WRITES + workers / jobs),
+            "stream": (workload.stream, WAITING_WRITES),
         }
-        for case, (run, most_writes) in cases.items():
+        for case, (run, max_writes) in cases.items():
             before = count_writes(cluster)
             run(jobs)
             after = count_writes(cluster)
             writes, commands = ((now - then) / jobs for now, then in zip(after, before, strict=True))
             say(f"{case}, workers: {workers}; per job: {writes:.2f} writes, {commands:.2f} in the log")
-            if round(writes - most_writes, 1) > 0:
+            if round(writes - max_writes, 1) > 0:
                 missed.append(f"{case}: {writes:.2f} writes per job with {workers} workers")
     return missed
 
 
 @contextmanager
 def running_teams(cluster: LocalCluster, directory: Path, jobs: int) -> Iterator[dict[str, Team]]:
-    """By the first two cells of their rows."""
+    """Start the workers of every compared setup. Yield the workloads, keyed by their first two cells."""
     with ExitStack() as stack:
         plain = stack.enter_context(running_redis(directory))
         synced = stack.enter_context(running_redis(directory, *SYNC_EACH_WRITE))
@@ -100,23 +104,23 @@ def running_teams(cluster: LocalCluster, directory: Path, jobs: int) -> Iterator
         }
 
 
-def take_turn(team: Team, options: argparse.Namespace) -> list[float]:
-    """A figure for each of ``COLUMNS``."""
-    puts_per_s, backlog_per_s = team.backlog(options.jobs)
-    stream_per_s = team.stream(options.jobs)
-    latencies_ms = team.latencies_ms(options.single_jobs)
+def take_turn(workload: Team, options: argparse.Namespace) -> list[float]:
+    """Measure one value for each of ``COLUMNS``."""
+    puts_per_s, backlog_per_s = workload.backlog(options.jobs)
+    stream_per_s = workload.stream(options.jobs)
+    latencies_ms = workload.latencies_ms(options.single_jobs)
     return [puts_per_s, backlog_per_s, stream_per_s, median(latencies_ms), percentile(latencies_ms, 95)]
 
 
-def line(name: str, figures: Sequence[float]) -> str:
-    return f"| {name} | {' | '.join(map(rounded, figures))} |"
+def line(name: str, values: Sequence[float]) -> str:
+    return f"| {name} | {' | '.join(map(rounded, values))} |"
 
 
-def table(turns: Mapping[str, Sequence[Sequence[float]]]) -> str:
-    """``turns``: for each row, the figures of each turn. The table has their medians."""
+def table(results: Mapping[str, Sequence[Sequence[float]]]) -> str:
+    """Format the medians as a table. ``results`` maps each row to the values of each repetition."""
     lines = [f"| queue | server | {' | '.join(COLUMNS)} |", "|---|---|" + "---:|" * len(COLUMNS)]
-    for name, figures in turns.items():
-        lines.append(line(name, [median(column) for column in zip(*figures, strict=True)]))
+    for name, repetitions in results.items():
+        lines.append(line(name, [median(column) for column in zip(*repetitions, strict=True)]))
     return "\n".join(lines) + "\n"
 
 
@@ -125,27 +129,29 @@ def compare(cluster: LocalCluster, directory: Path, options: argparse.Namespace)
         f"raftkv {raftkv.__version__}, rq {version('rq')}, Celery {version('celery')}, "
         f"Redis {redis_version()}"
     )
-    with running_teams(cluster, directory, max(options.jobs, options.single_jobs)) as teams:
-        turns: dict[str, list[list[float]]] = {name: [] for name in teams}
-        for turn in range(options.repetitions):
-            for name in list(teams)[:: -1 if turn % 2 else 1]:
-                turns[name].append(take_turn(teams[name], options))
-                say(f"turn {turn + 1} {line(name, turns[name][-1])}")
+    with running_teams(cluster, directory, max(options.jobs, options.single_jobs)) as workloads:
+        results: dict[str, list[list[float]]] = {name: [] for name in workloads}
+        for repetition in range(options.repetitions):
+            for name in list(workloads)[:: -1 if repetition % 2 else 1]:
+                results[name].append(take_turn(workloads[name], options))
+                say(f"turn {repetition + 1} {line(name, results[name][-1])}")
     details = environment(
         f"{versions}; {COMPARED_WORKERS} workers; turns: {options.repetitions}, each with "
         f"{options.jobs:,} jobs for a rate and {options.single_jobs:,} for the latency"
     )
-    say(f"\n{table(turns)}\n{details}")
+    say(f"\n{table(results)}\n{details}")
     if options.write:
-        write_section("scripts/bench queues", [table(turns), details])
+        write_section("scripts/bench queues", [table(results), details])
 
 
 def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser("bench queues", "Measure the queue, and compare it with rq and Celery on Redis.")
-    parser.add_argument("--jobs", type=int, default=600, help="for each rate, and each count of writes")
-    parser.add_argument("--single-jobs", type=int, default=60, help="for the latency")
-    parser.add_argument("--workers", type=int, nargs="*", default=[1, 8, 32], help="for the counts of writes")
-    parser.add_argument("--repetitions", type=int, default=3, help="turns of the comparison; 0 leaves it out")
+    parser.add_argument("--jobs", type=int, default=600, help="jobs per throughput or write measurement")
+    parser.add_argument("--single-jobs", type=int, default=60, help="jobs per latency measurement")
+    parser.add_argument(
+        "--workers", type=int, nargs="*", default=[1, 8, 32], help="worker counts for measuring writes"
+    )
+    parser.add_argument("--repetitions", type=int, default=3, help="runs of the comparison; 0 skips it")
     parser.add_argument("--write", action="store_true", help="update docs/reference/benchmarks.md")
     options = parser.parse_args(arguments)
     if min(options.jobs, options.single_jobs, *options.workers) < 1:

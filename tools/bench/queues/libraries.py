@@ -1,4 +1,4 @@
-"""How a program puts jobs and works on them, with raftkv, rq and Celery."""
+"""Adapters that enqueue and process jobs with raftkv, rq and Celery."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ SYNC_EACH_WRITE = ("--appendonly", "yes", "--appendfsync", "always")
 
 
 class Library(Protocol):
-    """One queue on a running server. It is sent to the workers' processes."""
+    """One queue on a running server. Instances are pickled and sent to the worker processes."""
 
     def producer(self) -> AbstractContextManager[Put]: ...
 
     def programs(self, workers: int) -> list[Callable[[], None]]:
-        """What to run, each in its own process, to have so many workers."""
+        """Return the functions to run, each in its own process, to get this number of workers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +55,7 @@ class Raftkv:
 
 @dataclass(frozen=True, slots=True)
 class Rq:
-    """Like the others, it keeps no results, and doesn't fork for each job."""
+    """Adapter for rq. Like the other libraries, it stores no results, and doesn't fork for each job."""
 
     port: int
 
@@ -75,7 +75,7 @@ class Rq:
 
 @dataclass(frozen=True, slots=True)
 class Celery:
-    """With its default pool: one process takes the jobs, and passes them to its children."""
+    """Adapter for Celery with its default pool: one process fetches jobs and passes them to its children."""
 
     port: int
     acks_late: bool
@@ -99,7 +99,7 @@ class Celery:
 
 
 def redis_version() -> str:
-    """Raises RunError if Redis isn't installed."""
+    """Return the version of redis-server. Raises RunError if it isn't installed."""
     require_tools(**{"redis-server": "redis-server"})
     words = subprocess.check_output(["redis-server", "--version"], text=True).split()
     return words[2].removeprefix("v=")
@@ -107,14 +107,14 @@ def redis_version() -> str:
 
 @contextmanager
 def running_redis(parent: Path, *options: str) -> Iterator[int]:
-    """One server, with its default settings except for ``options``. Yields its port."""
+    """Run a Redis server with default settings except for ``options``, and yield its port."""
     (port,) = reserve_ports(1)
     directory = tempfile.mkdtemp(prefix="redis-", dir=parent)
     command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", directory, *options]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
         try:
-            until_started = Retry(ConstantBackoff(0.1), 300, supported_errors=(OSError,))
-            with redis.Redis("127.0.0.1", port, retry=until_started) as connection:
+            startup_retry = Retry(ConstantBackoff(0.1), 300, supported_errors=(OSError,))
+            with redis.Redis("127.0.0.1", port, retry=startup_retry) as connection:
                 connection.ping()
             yield port
         finally:

@@ -1,4 +1,4 @@
-"""The job of the benchmark, which only notes in shared memory that it has run."""
+"""The benchmark's job, which only records in shared memory that it has run."""
 
 from __future__ import annotations
 
@@ -14,12 +14,15 @@ VALUE_BYTES = 64
 
 
 class Tally:
-    """Shared by a producer and its workers. Jobs have numbers below ``size``.
+    """Job counters shared by a producer and its workers. Jobs have numbers below ``size``.
 
-    ``began_s``: when each job began, by ``time.monotonic``, or 0. ``gate``: jobs only end while it is set.
+    Attributes:
+        started_s: Each job's start time (``time.monotonic``), or 0.
+        gate: Jobs can only finish while this event is set.
     """
 
-    # In a worker, this is where its jobs report. rq and Celery can only pass plain values to a job.
+    # The instance that a worker's jobs report to. It is global because rq and Celery can only pass plain
+    # values to a job.
     current: ClassVar[Tally]
 
     def __init__(self, size: int) -> None:
@@ -35,13 +38,13 @@ class Tally:
         self._ended.release()
 
     def wait(self, jobs: int) -> None:
-        """Wait until so many more jobs have ended. Raises RunError if the workers stand still."""
-        for ended in range(jobs):
+        """Wait until ``jobs`` more jobs have finished. Raises RunError if the workers stall."""
+        for finished in range(jobs):
             if not self._ended.acquire(timeout=DEADLINE_S):
-                raise RunError(f"Only {ended} of {jobs} jobs have run, and none for {DEADLINE_S} s")
+                raise RunError(f"Only {finished} of {jobs} jobs have run, and none for {DEADLINE_S} s")
 
     def check_and_clear(self, jobs: int) -> None:
-        """Raises RunError unless each of the first ``jobs`` has run exactly once, and no other has."""
+        """Reset the counts. Raises RunError unless exactly the first ``jobs`` jobs have run, once each."""
         for number, runs in enumerate(self._runs):
             expected = 1 if number < jobs else 0
             if runs != expected:

@@ -1,4 +1,4 @@
-"""A producer with its workers, and what is measured with them. Each measurement checks that every job ran."""
+"""Measurements with one producer and its workers. Each measurement checks that every job ran."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tools.bench.common.harness import RunError
 from tools.bench.queues.libraries import Library, Put
 from tools.bench.queues.tally import DEADLINE_S, PROCESSES, Tally, value_of
 
-# After a job has ended, its worker still has to acknowledge it, and to ask for the next one.
+# After a job has finished, its worker still has to acknowledge it, and to request the next one.
 PAUSE_S = 0.02
 SETTLE_S = 0.2
 
@@ -23,7 +23,7 @@ class Team:
     tally: Tally
 
     def warm_up(self, workers: int) -> None:
-        """Wait until each worker holds a job, so that no measurement includes a worker's start."""
+        """Wait until each worker holds a job, so that no measurement includes worker startup."""
         self.tally.gate.clear()
         self._put_all(workers)
         deadline_s = time.monotonic() + DEADLINE_S
@@ -36,34 +36,34 @@ class Team:
         self._finish(workers)
 
     def backlog(self, jobs: int) -> tuple[float, float]:
-        """Puts per second while each worker is stuck in a job, then jobs per second until all have run."""
+        """Measure puts per second while all workers are blocked, then jobs per second as the queue drains."""
         self.tally.gate.clear()
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         self._put_all(jobs)
         filled_s = time.monotonic()
         self.tally.gate.set()
         self.tally.wait(jobs)
         emptied_s = time.monotonic()
         self._finish(jobs)
-        return jobs / (filled_s - began_s), jobs / (emptied_s - filled_s)
+        return jobs / (filled_s - started_s), jobs / (emptied_s - filled_s)
 
     def stream(self, jobs: int) -> float:
-        """Jobs per second, if the workers take them while they are put."""
-        began_s = time.monotonic()
+        """Measure jobs per second while the producer and the workers run concurrently."""
+        started_s = time.monotonic()
         self._put_all(jobs)
         self.tally.wait(jobs)
-        took_s = time.monotonic() - began_s
+        took_s = time.monotonic() - started_s
         self._finish(jobs)
         return jobs / took_s
 
     def latencies_ms(self, jobs: int) -> list[float]:
-        """For each job, the time from the call that puts it to its start, while all workers wait."""
+        """Measure each job's latency from the put call to its start, with idle workers."""
         latencies_ms = []
         for number in range(jobs):
-            began_s = time.monotonic()
+            enqueued_s = time.monotonic()
             self.put(value_of(number))
             self.tally.wait(1)
-            latencies_ms.append((self.tally.began_s[number] - began_s) * 1000)
+            latencies_ms.append((self.tally.began_s[number] - enqueued_s) * 1000)
             time.sleep(PAUSE_S)
         self._finish(jobs)
         return latencies_ms
@@ -79,7 +79,7 @@ class Team:
 
 @contextmanager
 def running_team(library: Library, workers: int, jobs: int) -> Iterator[Team]:
-    """``jobs``: the most that one measurement puts."""
+    """Start and warm up the workers. ``jobs`` is the maximum number of jobs in one measurement."""
     tally = Tally(max(jobs, workers))
     with ExitStack() as stack:
         processes: list[BaseProcess] = []
@@ -89,9 +89,9 @@ def running_team(library: Library, workers: int, jobs: int) -> Iterator[Team]:
             process.start()
             processes.append(process)
         stack.callback(tally.gate.set)
-        team = Team(stack.enter_context(library.producer()), tally)
-        team.warm_up(workers)
-        yield team
+        workload = Team(stack.enter_context(library.producer()), tally)
+        workload.warm_up(workers)
+        yield workload
 
 
 def _work(program: Callable[[], None], tally: Tally) -> None:
@@ -100,7 +100,7 @@ def _work(program: Callable[[], None], tally: Tally) -> None:
 
 
 def _stop(processes: list[BaseProcess]) -> None:
-    """Celery needs SIGTERM to end its children."""
+    """Stop the workers, with SIGTERM first, because Celery needs it to stop its children."""
     for process in processes:
         process.terminate()
     for process in processes:

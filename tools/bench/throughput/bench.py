@@ -1,7 +1,7 @@
-"""Measure throughput and latency of PUT and linearizable GET with wrk, against the leader of three nodes.
+"""Benchmark of PUT and linearizable GET throughput and latency, with wrk against a three-node cluster.
 
-The nodes run on this machine, with real fsync, and share its cores with wrk. Results are medians of several
-runs. Failed requests make the run fail.
+Requests go to the leader. The nodes run on this machine, with real fsync, and share its cores with wrk.
+Results are medians of several runs. Any failed request fails the benchmark.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ SETTLE_S = 2.0  # before measuring idle nodes
 async def run_load(
     url: str, operation: str, options: argparse.Namespace, nodes: Sequence[Node], query: str = ""
 ) -> Run:
-    """One run of wrk. ``operation``: put or get. ``query``: of GET requests."""
+    """Run wrk once. ``operation`` is put or get, and ``query`` is the query string of GET requests."""
     request = ("raftkv", operation, str(options.keys), str(options.value_bytes), query)
     return await run_wrk(
         [url], request, options.connections, options.seconds, threads=options.threads, nodes=nodes
@@ -114,12 +114,12 @@ def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser("bench", "Measure throughput and latency of PUT and linearizable GET with wrk.")
     parser.add_argument("--seconds", type=int, default=10, help="duration of a run")
     parser.add_argument("--connections", type=int, default=64, help="number of HTTP connections")
-    parser.add_argument("--threads", type=int, default=1, help="threads of wrk")
+    parser.add_argument("--threads", type=int, default=1, help="number of wrk threads")
     parser.add_argument("--repetitions", type=int, default=3, help="runs of each kind")
     parser.add_argument("--keys", type=int, default=10_000, help="number of keys")
     parser.add_argument("--value-bytes", type=int, default=64, help="size of a value")
     parser.add_argument(
-        "--idle-seconds", type=float, default=10.0, help="first measure idle nodes for so long; 0: don't"
+        "--idle-seconds", type=float, default=10.0, help="seconds to measure idle nodes first; 0 skips that"
     )
     parser.add_argument(
         "--methods", nargs="+", choices=["PUT", "GET"], default=["PUT", "GET"], help="what to measure"
@@ -128,7 +128,7 @@ def main(arguments: Sequence[str] | None) -> int:
         "--endpoints", default="", metavar="URLS", help="use this running cluster (comma-separated URLs)"
     )
     parser.add_argument(
-        "--groups", type=numbers, metavar="N,...", help="compare stores with so many groups of nodes"
+        "--groups", type=numbers, metavar="N,...", help="compare stores with these numbers of groups"
     )
     parser.add_argument("--secure", action="store_true", help="compare PUTs with and without TLS and a token")
     options = parser.parse_args(arguments)

@@ -1,7 +1,7 @@
-"""Compare stores with different numbers of groups by their CPU time per request (``scripts/bench --groups``).
+"""Comparison of CPU time per request for different numbers of groups (``scripts/bench --groups``).
 
-All stores run side by side, and are measured in turn, so that a busy machine affects them alike. Each request
-is sent to the leader of the group that has its key.
+All stores run side by side, and their measurements are interleaved, so that a busy machine affects them
+equally. Each request is sent to the leader of the group that owns its key.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from tools.bench.common.process_stats import CpuMeter, load_average
 from tools.bench.common.stores import key_of, write_keys
 from tools.bench.common.wrk import run_wrk
 
-GOAL = 1.2  # times the CPU time per request of the first store
+GOAL = 1.2  # maximum CPU time per request, relative to the first store
 
 
 class Store(NamedTuple):
     groups: Sequence[Cluster]
-    urls: Sequence[str]  # of the groups' leaders
+    urls: Sequence[str]  # the URL of each group's leader
     owners: str  # see ``run_wrk``
 
 
@@ -41,7 +41,7 @@ async def store_of(groups: Sequence[Cluster], options: argparse.Namespace) -> St
 
 
 async def measure(store: Store, operation: str, options: argparse.Namespace) -> tuple[float, float, int]:
-    """CPU time of all nodes per request in µs, requests per second, and failed requests."""
+    """Return the CPU time of all nodes per request in µs, the requests per second, and the failure count."""
     meters = [CpuMeter(group.nodes) for group in store.groups]
     request = ("raftkv", operation, str(options.keys), str(options.value_bytes))
     connections = options.connections * len(store.urls)
@@ -66,14 +66,14 @@ async def run(options: argparse.Namespace) -> int:
                 for count, store in stores.items():
                     results[count].append(await measure(store, method.lower(), options))
             medians = {count: statistics.median(cpu for cpu, *_ in runs) for count, runs in results.items()}
-            first = medians[options.groups[0]]
+            baseline = medians[options.groups[0]]
             for count, runs in results.items():
                 rate = statistics.median(per_second for _, per_second, _ in runs)
                 failed = sum(failed for *_, failed in runs)
                 say(
                     f"{method}  {count} groups: {medians[count]:6.1f} µs of CPU time per request"
-                    f" ({medians[count] / first:.2f} times)  {rate:8,.0f}/s  errors: {failed}"
+                    f" ({medians[count] / baseline:.2f} times)  {rate:8,.0f}/s  errors: {failed}"
                 )
-                if medians[count] > GOAL * first or failed:
+                if medians[count] > GOAL * baseline or failed:
                     missed.append(f"{method} with {count} groups: more than {GOAL} times, or errors")
     return finish("bench --groups", missed)

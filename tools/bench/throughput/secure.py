@@ -1,7 +1,7 @@
-"""Compare PUTs with TLS and a user's token to PUTs without them (``scripts/bench --secure``).
+"""Comparison of PUT throughput with and without TLS and a user token (``scripts/bench --secure``).
 
-Each cluster has a wrk that keeps its connections, so that handshakes aren't measured. They run in short
-turns, while the other one is paused, so that a busy machine affects both alike.
+Each cluster has its own wrk, which keeps its connections open, so that handshakes aren't measured. The two
+wrk processes alternate in short bursts, so that a busy machine affects both equally.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ CONNECT_S = 2.0
 async def loaded(
     options: argparse.Namespace, *, is_secure: bool
 ) -> AsyncIterator[Callable[[], Awaitable[float]]]:
-    """A cluster with a paused wrk. Yields a function that runs one turn, and returns its PUTs per second."""
+    """Start a cluster and a paused wrk. Yield a function that runs a burst and returns PUTs per second."""
     root = make_directory(options.directory)
     token = ""
     context = ssl.create_default_context()
@@ -60,24 +60,24 @@ async def loaded(
             await asyncio.sleep(seconds)
             return (await cluster.request("GET", leader, "/v1/status")).body["revision"], time.monotonic()
 
-        async def turn() -> float:
+        async def run_burst() -> float:
             wrk.send_signal(signal.SIGCONT)
-            first, began_s = await revision_after(WARM_UP_S)
+            first, started_s = await revision_after(WARM_UP_S)
             last, ended_s = await revision_after(TURN_S)
             wrk.send_signal(signal.SIGSTOP)
-            return (last - first) / (ended_s - began_s)
+            return (last - first) / (ended_s - started_s)
 
         try:
             await asyncio.sleep(CONNECT_S)
             wrk.send_signal(signal.SIGSTOP)
-            yield turn
+            yield run_burst
         finally:
             wrk.kill()
             await wrk.wait()
 
 
 async def user_token(cluster: Cluster) -> str:
-    """Of a user who may only write wrk's keys."""
+    """Create a user who may only write wrk's keys, and return a token for that user."""
     node = cluster.nodes[0]
     role = {"permissions": [{"actions": ["write"], "prefix": "key"}]}
     await cluster.request("PUT", node, "/v1/roles/writer", json=role)
@@ -88,10 +88,10 @@ async def user_token(cluster: Cluster) -> str:
 async def run(options: argparse.Namespace) -> int:
     require_tools(wrk="wrk")
     async with loaded(options, is_secure=False) as plain, loaded(options, is_secure=True) as secure:
-        turns = round(options.seconds * options.repetitions / TURN_S)
-        pairs = [(await plain(), await secure()) for _ in range(turns)]
+        bursts = round(options.seconds * options.repetitions / TURN_S)
+        pairs = [(await plain(), await secure()) for _ in range(bursts)]
     without, secured = map(statistics.median, zip(*pairs, strict=True))
     low, ratio, high = statistics.quantiles([second / max(first, 1) for first, second in pairs])
     say(f"PUT: {without:,.0f}/s without, {secured:,.0f}/s with TLS and a token")
-    say(f"Median ratio of {turns} pairs: {ratio:.2f}. Half of them are from {low:.2f} to {high:.2f}")
+    say(f"Median ratio of {bursts} pairs: {ratio:.2f}. Half of them are from {low:.2f} to {high:.2f}")
     return finish("bench --secure", [] if ratio >= GOAL else [f"less than {GOAL} times the speed"])

@@ -1,1 +1,1 @@
-"""``scripts/bench workloads``: what applications send, to this checkout, an older build and etcd."""
+"""``scripts/bench workloads``: application workloads against this checkout, an older build and etcd."""

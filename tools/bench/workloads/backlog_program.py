@@ -24,7 +24,7 @@ async def jobs_per_second(url: str, workers: int, job_ms: int) -> float:
     durations = random.Random(0)
 
     async def run_job(job: raftkv.AsyncJob) -> None:
-        # Durations vary by half in both directions, so that the workers don't run in lockstep.
+        # Durations vary by ±50 %, so that the workers don't run in lockstep.
         await asyncio.sleep(job_ms / 1000 * durations.uniform(0.5, 1.5))
         finished.append((time.perf_counter(), job.value))
 
@@ -32,10 +32,10 @@ async def jobs_per_second(url: str, workers: int, job_ms: int) -> float:
         queue = client.queue(f"backlog-{secrets.token_hex(4)}")
         for start in range(0, JOBS, JOBS_PER_PUT):
             await queue.put_many(values[start : start + JOBS_PER_PUT])
-        began_s = time.perf_counter()
+        started_s = time.perf_counter()
         await client.work({queue: run_job}, concurrency=workers, until_empty=True)
     assert sorted(value for _, value in finished) == values, "a job was lost, or has run twice"
-    return JOBS / (finished[-1][0] - began_s)
+    return JOBS / (finished[-1][0] - started_s)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""Measure each group of workloads on new clusters, and print its table. Linux only.
+"""Runner that measures each group of workloads on new clusters, and prints its table. Linux only.
 
-A measurement that fails makes the run fail, after all the others.
+If a measurement fails, the remaining ones still run, and the benchmark fails at the end.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tools.bench.workloads import client, etcd_api, rest
 from tools.bench.workloads.store import ETCD, NEW, OLD, running_store
 from tools.bench.workloads.table import head
 
-# The number of nodes, and the rows.
+# For each group, the number of nodes and the function that creates its table rows.
 GROUPS = {
     "client": (3, client.rows),
     "rest": (3, rest.rows),
@@ -33,7 +33,7 @@ GROUPS = {
 
 
 async def run_group(group: str, programs: Mapping[str, Path], options: argparse.Namespace) -> list[str]:
-    """Returns what has failed."""
+    """Measure one group of workloads, and return the failures."""
     size, make_rows = GROUPS[group]
     rows = [row for row in make_rows(options) if re.search(options.rows, row.name)]
     if not rows:
@@ -47,11 +47,11 @@ async def run_group(group: str, programs: Mapping[str, Path], options: argparse.
             for name, program in programs.items()
         ]
         for row in rows:
-            figures = await row.take_turns(stores, options.repetitions)
+            results = await row.take_turns(stores, options.repetitions)
             failed += [
-                f"{row.name}: failed with {name}" for name, each in figures.items() if math.isnan(each)
+                f"{row.name}: failed with {name}" for name, value in results.items() if math.isnan(value)
             ]
-            lines.append(row.line(programs, figures))
+            lines.append(row.line(programs, results))
             say(lines[-1])
     version = run_step(str(programs[ETCD]), "--version").split()[2].decode()
     details = environment(f"raftkv {raftkv.__version__}, etcd {version}; turns: {options.repetitions}")
@@ -66,8 +66,8 @@ def main(arguments: Sequence[str] | None) -> int:
     parser.add_argument("--only", nargs="+", choices=list(GROUPS), help="run only these groups")
     parser.add_argument("--rows", default="", metavar="REGEX", help="run only matching rows")
     parser.add_argument("--old", metavar="REV", help="also measure a build of this git revision")
-    parser.add_argument("--repetitions", type=int, default=3, help="turns of each store")
-    parser.add_argument("--seconds", type=int, default=2, help="approximate duration of a turn")
+    parser.add_argument("--repetitions", type=int, default=3, help="runs of each store")
+    parser.add_argument("--seconds", type=int, default=2, help="approximate duration of a run")
     parser.add_argument("--keys", type=int, default=150_000, help="size of the stores in the group etcd")
     parser.add_argument("--megabytes", type=int, default=2_000, help="size of the stores in the group growth")
     parser.add_argument("--write", action="store_true", help="update docs/reference/benchmarks.md")

@@ -32,7 +32,7 @@ PUT = "etcdserverpb.KV/Put"
 STEADY_PER_S = 600
 STEADY_KEYS = 1000
 
-# The method and the request of each operation. etcd's side neither encodes nor decodes while it is measured.
+# The gRPC method and pre-encoded request of each operation. etcd's results include no encoding or decoding.
 _CALLS = {"get": (RANGE, encode(RANGE, key=b"key")), "put": (PUT, encode(PUT, key=b"key", value=VALUE))}
 
 
@@ -64,7 +64,7 @@ def _async_channel(store: Store) -> Any:
 
 
 async def steady_p99_ms(store: Store) -> float:
-    """Of the time from a put's planned start to its response. Every store gets the same gRPC calls."""
+    """Measure the p99 latency of puts from their scheduled start. Every store gets the same gRPC calls."""
 
     async def latency_ms(request: bytes, due_s: float) -> float:
         await put(request, timeout=DEADLINE_S)
@@ -76,11 +76,11 @@ async def steady_p99_ms(store: Store) -> float:
         await _action(channel, "put")()
         put = channel.unary_unary(f"/{PUT}")
         tasks = []
-        began_s = time.perf_counter()
+        started_s = time.perf_counter()
 
-        # A turn is longer than others, so that it contains several runs of a node's periodic work.
+        # This run is longer than others, so that it covers several cycles of a node's periodic work.
         for number in range(STEADY_PER_S * 3 * store.options.seconds):
-            due_s = began_s + number / STEADY_PER_S
+            due_s = started_s + number / STEADY_PER_S
             await asyncio.sleep(max(0.0, due_s - time.perf_counter()))
             tasks.append(asyncio.create_task(latency_ms(requests[number % STEADY_KEYS], due_s)))
         return percentile(await asyncio.gather(*tasks), 99)

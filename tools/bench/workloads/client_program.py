@@ -23,36 +23,36 @@ VALUE = b"x" * 64
 
 
 def in_threads(action: Callable[[], object], callers: str, seconds: float) -> float:
-    """Actions per second, in one thread or in ``THREADS``."""
+    """Measure actions per second, in one thread or in ``THREADS`` threads."""
 
     def repeat(_: int) -> int:
         count = 0
-        while time.perf_counter() - began_s < seconds:
+        while time.perf_counter() - started_s < seconds:
             action()
             count += 1
         return count
 
     action()
     threads = THREADS if callers == "threads" else 1
-    began_s = time.perf_counter()
+    started_s = time.perf_counter()
     with ThreadPoolExecutor(threads) as pool:
-        return sum(pool.map(repeat, range(threads))) / (time.perf_counter() - began_s)
+        return sum(pool.map(repeat, range(threads))) / (time.perf_counter() - started_s)
 
 
 async def in_tasks(action: Callable[[], Awaitable[object]], tasks: int, seconds: float) -> float:
-    """Actions per second."""
+    """Measure actions per second in concurrent tasks."""
 
     async def repeat() -> int:
         count = 0
-        while time.perf_counter() - began_s < seconds:
+        while time.perf_counter() - started_s < seconds:
             await action()
             count += 1
         return count
 
     await action()
-    began_s = time.perf_counter()
+    started_s = time.perf_counter()
     counts = await asyncio.gather(*(repeat() for _ in range(tasks)))
-    return sum(counts) / (time.perf_counter() - began_s)
+    return sum(counts) / (time.perf_counter() - started_s)
 
 
 async def with_async_client(url: str, operation: str, seconds: float) -> float:

@@ -36,8 +36,8 @@ def connect(node: Node) -> Any:
 
 
 def encode(method: str, **fields: Any) -> bytes:
-    kind = DESCRIPTOR_POOL.FindMethodByName(method.replace("/", ".")).input_type
-    return bytes(get_message_class(kind)(**fields).SerializeToString())
+    input_type = DESCRIPTOR_POOL.FindMethodByName(method.replace("/", ".")).input_type
+    return bytes(get_message_class(input_type)(**fields).SerializeToString())
 
 
 def decode(method: str, response: bytes) -> Any:
@@ -55,7 +55,7 @@ def call(channel: Any, method: str, **fields: Any) -> Any:
 
 
 def key(number: int) -> bytes:
-    """Like those of Kubernetes."""
+    """Return a key in the style of Kubernetes."""
     return b"/registry/pods/team-%03d/web-%08d" % (number // 5000, number)
 
 
@@ -64,25 +64,25 @@ def put(number: int, value_bytes: int) -> dict[str, Any]:
 
 
 async def load(store: Store, keys: int, value_bytes: int) -> float:
-    """Add keys until there are so many. Returns the seconds that all loading has taken."""
+    """Fill the store up to ``keys`` keys. Return the cumulative loading time in seconds."""
     with connect(store.leader) as channel:
         for first in range(store.loaded_keys, keys, BATCH):
             end = min(first + BATCH, keys)
             request = encode(TXN, success=[put(number, value_bytes) for number in range(first, end)])
-            began_s = time.perf_counter()
+            started_s = time.perf_counter()
             send(channel, TXN, request)
-            store.loading_s += time.perf_counter() - began_s
+            store.loading_s += time.perf_counter() - started_s
             store.loaded_keys = end
     await store.settle()
     return store.loading_s
 
 
 async def restart_s(store: Store, keys: int, value_bytes: int) -> float:
-    """From the start of a killed follower, or of the only node, until it answers a linearizable read."""
+    """Kill a follower, or the only node, and time its restart until it serves a linearizable read."""
     await load(store, keys, value_bytes)
     node = next(iter(store.cluster.others(store.leader)), store.leader)
     node.kill()
-    began_s = time.perf_counter()
+    started_s = time.perf_counter()
     node.start()
     while True:
         try:
@@ -93,7 +93,7 @@ async def restart_s(store: Store, keys: int, value_bytes: int) -> float:
             await asyncio.sleep(0.05)
         else:
             assert decode(RANGE, response).kvs, "the last key is missing"
-            return time.perf_counter() - began_s
+            return time.perf_counter() - started_s
 
 
 async def memory_mb(store: Store, keys: int, value_bytes: int) -> float:
@@ -105,15 +105,15 @@ async def list_ms(store: Store, count: int, *, keys_only: bool = False) -> float
     await load(store, store.options.keys, OBJECT_BYTES)
     with connect(store.leader) as channel:
         call(channel, RANGE, key=key(0))  # connects
-        began_s = time.perf_counter()
+        started_s = time.perf_counter()
         response = send(channel, RANGE, encode(RANGE, key=key(0), range_end=key(count), keys_only=keys_only))
-        took_s = time.perf_counter() - began_s
+        took_s = time.perf_counter() - started_s
     assert len(decode(RANGE, response).kvs) == count, "keys are missing"
     return took_s * 1000
 
 
 async def calls_per_second(store: Store, method: str, request: bytes, count: int, width: int) -> float:
-    """With ``width`` connections, and as many calls at a time on each."""
+    """Measure calls per second with ``width`` connections, each with ``width`` concurrent calls."""
     require_tools(h2load="nghttp2-client")
     await load(store, store.options.keys, OBJECT_BYTES)
     with connect(store.leader) as channel:
@@ -122,11 +122,11 @@ async def calls_per_second(store: Store, method: str, request: bytes, count: int
     body.write_bytes(framed(request))
     command = ["h2load", f"-n{count}", f"-c{width}", f"-m{width}", "-d", str(body), "-Hte: trailers"]
     output = await output_of([*command, "-Hcontent-type: application/grpc", f"{store.leader.url}/{method}"])
-    found = re.search(rf"([\d.]+) req/s.* {count} succeeded.*\((\d+)\) data", output, re.DOTALL)
-    assert found, output
-    # h2load doesn't see gRPC's status, but an error has no message.
-    assert int(found[2]) >= count * response_bytes, f"calls have failed:\n{output}"
-    return float(found[1])
+    match = re.search(rf"([\d.]+) req/s.* {count} succeeded.*\((\d+)\) data", output, re.DOTALL)
+    assert match, output
+    # h2load doesn't see the gRPC status, but an error response has no body, so check the bytes received.
+    assert int(match[2]) >= count * response_bytes, f"calls have failed:\n{output}"
+    return float(match[1])
 
 
 def framed(message: bytes) -> bytes:

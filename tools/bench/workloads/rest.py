@@ -20,13 +20,15 @@ VALUE_BYTES = 64
 CONNECTIONS = 64
 WATCHERS = 300
 WATCHED_BYTES = 1 << 20
-IDLE_S, IDLE_CPU_S = 0.3, 0.025  # a node is idle if it uses less CPU time in that interval
+# A node is idle if it uses less than IDLE_CPU_S of CPU time in IDLE_S.
+IDLE_S = 0.3
+IDLE_CPU_S = 0.025
 
 
 async def per_second(
     operation: str, store: Store, *, at_follower: bool = False, connections: int = CONNECTIONS
 ) -> float:
-    """``operation``: of requests.lua."""
+    """Measure requests per second for an ``operation`` of requests.lua."""
     require_tools(wrk="wrk")
     kind = "etcd" if store.name == ETCD else "raftkv"
     if not store.loaded_keys:
@@ -48,7 +50,7 @@ async def until_idle(store: Store) -> None:
 
 
 async def watched_put_ms(store: Store) -> float:
-    """The leader's CPU time, until it is idle again."""
+    """Measure the leader's CPU time for a large PUT with many watchers, until it is idle again."""
     leader = store.leader
     key = f"watched-{secrets.token_hex(4)}"
     with ExitStack() as stack:
@@ -69,7 +71,7 @@ async def watched_put_ms(store: Store) -> float:
 
 
 def rows(_: argparse.Namespace) -> list[Row]:
-    own = partial(Row, with_etcd=False)
+    raftkv_only = partial(Row, with_etcd=False)
     return [
         Row("bare PUTs/s", partial(per_second, "put")),
         Row("bare GETs/s", partial(per_second, "get")),
@@ -78,12 +80,12 @@ def rows(_: argparse.Namespace) -> list[Row]:
             "bare GETs/s at a follower, one at a time",
             partial(per_second, "get", at_follower=True, connections=1),
         ),
-        own("PUTs/s with a condition", partial(per_second, "conditional")),
-        own("PUTs/s with a TTL", partial(per_second, "ttl")),
-        own("PUTs/s with an idempotency key", partial(per_second, "idempotent")),
-        own("GETs/s as JSON", partial(per_second, "json")),
-        own("lists/s of 100 keys", partial(per_second, "list")),
-        own(
+        raftkv_only("PUTs/s with a condition", partial(per_second, "conditional")),
+        raftkv_only("PUTs/s with a TTL", partial(per_second, "ttl")),
+        raftkv_only("PUTs/s with an idempotency key", partial(per_second, "idempotent")),
+        raftkv_only("GETs/s as JSON", partial(per_second, "json")),
+        raftkv_only("lists/s of 100 keys", partial(per_second, "list")),
+        raftkv_only(
             f"a PUT of 1 MiB with {WATCHERS} watchers that don't read, ms of CPU time",
             watched_put_ms,
         ),

@@ -21,7 +21,7 @@ DEADLINE_S = 120.0
 
 @dataclass(slots=True)
 class Store:
-    """A running cluster. ``program``: its raftkv or etcd command. ``options``: of the benchmark."""
+    """A running cluster, with its raftkv or etcd executable and the benchmark's options."""
 
     name: str
     program: Path
@@ -32,7 +32,7 @@ class Store:
     loading_s: float = 0.0
 
     async def settle(self) -> None:
-        """Wait until no node takes a snapshot, which would slow down the next turn, and find the leader."""
+        """Wait for running snapshots, which would slow down the next measurement, and find the leader."""
 
         async def is_quiet() -> bool:
             for node in self.cluster.nodes:

@@ -1,4 +1,4 @@
-"""Rows, and how they are measured in turns and shown."""
+"""Measurement and formatting of the result table's rows."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tools.bench.common.harness import say
 from tools.bench.workloads.store import DEADLINE_S, ETCD, Store
 
 Figures = Mapping[str, float]
-"""By store. NaN if the measurement failed."""
+"""Results by store name. NaN means that the measurement failed."""
 
 
 def head(stores: Collection[str]) -> str:
@@ -28,12 +28,12 @@ class Row:
     once: bool = False
     with_etcd: bool = True
 
-    async def take_turns(self, stores: Sequence[Store], turns: int) -> Figures:
-        """Medians. A store that fails gets no further turn."""
+    async def take_turns(self, stores: Sequence[Store], repetitions: int) -> Figures:
+        """Measure the stores alternately, and return the medians. A store is skipped after it fails."""
         stores = [store for store in stores if self.with_etcd or store.name != ETCD]
         values: dict[str, list[float]] = {store.name: [] for store in stores}
-        for turn in range(1 if self.once else turns):
-            for store in stores[:: -1 if turn % 2 else 1]:
+        for repetition in range(1 if self.once else repetitions):
+            for store in stores[:: -1 if repetition % 2 else 1]:
                 try:
                     await store.settle()
                     async with asyncio.timeout(None if self.once else DEADLINE_S):
@@ -43,8 +43,8 @@ class Row:
                     say(f"FAILED with {store.name}: {self.name}: {error!r}", sys.stderr)
                     values[store.name] = [math.nan]
                     stores.remove(store)
-        return {name: median(each) for name, each in values.items()}
+        return {name: median(samples) for name, samples in values.items()}
 
-    def line(self, stores: Collection[str], figures: Figures) -> str:
-        shown = [rounded(figures[name]) if name in figures else "" for name in stores]
-        return f"| {' | '.join([self.name, *shown])} |"
+    def line(self, stores: Collection[str], results: Figures) -> str:
+        cells = [rounded(results[name]) if name in results else "" for name in stores]
+        return f"| {' | '.join([self.name, *cells])} |"

@@ -1,4 +1,4 @@
-"""A Django site in one file, for the tests of web servers. It also works with the last release."""
+"""A single-file Django site for the web server tests. It also works with the last release."""
 
 import logging
 import time
@@ -13,7 +13,7 @@ import raftkv
 logging.basicConfig(level=logging.INFO, format="[%(process)d] %(levelname)s %(message)s")
 log = logging.getLogger(__name__)
 
-client = raftkv.Client()  # for all threads, and for the workers that are forked
+client = raftkv.Client()  # shared by all threads, and inherited by forked workers
 config = client.view("config/")
 
 
@@ -23,12 +23,12 @@ def log_settings(items: dict[str, raftkv.Item]) -> None:
 
 
 def home(request: HttpRequest) -> JsonResponse:
-    """Sends no request to raftkv, so it also works during an outage."""
+    """Serve the greeting from the local view, which also works during a raftkv outage."""
     return JsonResponse({"greeting": config.value("config/greeting", b"hello").decode()})
 
 
 def report(request: HttpRequest) -> JsonResponse:
-    """All workers on all hosts together render at most two reports at a time."""
+    """Render a report. At most two are rendered concurrently, across all workers and hosts."""
     try:
         with client.semaphore("reports", 2, wait=20):
             render()

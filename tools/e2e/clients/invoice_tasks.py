@@ -1,11 +1,11 @@
-"""The tasks of the project in ``failed_tasks.py``."""
+"""Tasks for the Django project in ``failed_tasks.py``."""
 
 import time
 
 from django.db import connection
 from django.tasks import task
 
-# A task takes this long, so that the outage begins amid the backlog.
+# Long enough that there is still a backlog when the outage starts.
 SENDING_S = 0.1
 
 

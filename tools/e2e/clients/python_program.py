@@ -1,7 +1,7 @@
-"""A short program that checks the results of the Python clients: ``python python_program.py URL``.
+"""A smoke test for the Python clients: ``python python_program.py URL``.
 
-The client of the last release runs it, too. So it only uses the standard library and that release's API.
-Each run has keys of its own. It leaves a lease, a job and a dead letter, so that later snapshots have them.
+It also runs with the last release's client, so it uses only the standard library and that release's API. Each
+run uses unique keys. It leaves behind a lease, a job and a dead letter, so that later snapshots include them.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from concurrent.futures import ThreadPoolExecutor
 
 from raftkv import AsyncClient, AsyncJob, Client, ConditionFailed, Increment, Put, Run, absent
 
-# This only turns a hang into a failure. No timeout or TTL may run out on a busy machine.
+# Only a guard against hangs: no timeout or TTL may expire on a busy machine.
 DEADLINE_S = 60.0
 
 CALLERS = 20
 
 
-def expect(found: object, wanted: object) -> None:
-    if found != wanted:
-        raise AssertionError(f"expected {wanted!r}, but got {found!r}")
+def expect(actual: object, expected: object) -> None:
+    if actual != expected:
+        raise AssertionError(f"expected {expected!r}, but got {actual!r}")
 
 
 async def until(condition: Callable[[], Awaitable[bool]]) -> None:
@@ -50,7 +50,7 @@ async def concurrent_calls(client: AsyncClient, name: str) -> None:
 
     creations = [client.put(f"{name}-once", key, if_absent=True) for key in keys]
     outcomes = await asyncio.gather(*creations, return_exceptions=True)
-    expect(sum(isinstance(each, ConditionFailed) for each in outcomes), CALLERS - 1)
+    expect(sum(isinstance(outcome, ConditionFailed) for outcome in outcomes), CALLERS - 1)
 
     winner = f"{name}-winner"
     txns = await asyncio.gather(
@@ -61,12 +61,12 @@ async def concurrent_calls(client: AsyncClient, name: str) -> None:
     expect(winners, [stored and stored.value])
 
     deletions = await asyncio.gather(*map(client.delete, keys))
-    expect({each.deleted for each in deletions}, {1})
+    expect({deletion.deleted for deletion in deletions}, {1})
     expect(await asyncio.gather(*map(client.get, keys)), [None] * CALLERS)
 
 
 async def concurrent_threads(client: AsyncClient, name: str) -> None:
-    """The blocking client has a transport of its own."""
+    """Test the blocking client, which has a separate transport, from several threads."""
     blocking = Client(client.endpoints, timeout=DEADLINE_S, learn=False)
 
     def call(key: str) -> None:
@@ -114,14 +114,14 @@ async def lock(client: AsyncClient, name: str) -> None:
 async def view(client: AsyncClient, name: str) -> None:
     await client.put(f"{name}/changed", "old")
     await client.put(f"{name}/deleted", "old")
-    async with client.view(f"{name}/") as copy:
-        expect([item.text for item in copy.values()], ["old", "old"])
+    async with client.view(f"{name}/") as live_view:
+        expect([item.text for item in live_view.values()], ["old", "old"])
         await client.put(f"{name}/changed", "new")
         await client.delete(f"{name}/deleted")
         added = await client.put(f"{name}/added", b"\xff", content_type="a/b")
-        await copy.wait_for(added.revision)
-        expect({item.value for item in copy.values()}, {b"new", b"\xff"})
-        expect(set(copy.values()), {item async for item in client.scan(f"{name}/")})
+        await live_view.wait_for(added.revision)
+        expect({item.value for item in live_view.values()}, {b"new", b"\xff"})
+        expect(set(live_view.values()), {item async for item in client.scan(f"{name}/")})
 
 
 async def schedule(client: AsyncClient, name: str) -> None:
@@ -135,7 +135,7 @@ async def schedule(client: AsyncClient, name: str) -> None:
 
         await scheduler.schedule(name, "* * * * * *", record, ttl=DEADLINE_S)
     expect(runs[0].due < runs[1].due, True)
-    recorded = sorted((each.due, each.status) for each in await client.schedule_runs(name))
+    recorded = sorted((run.due, run.status) for run in await client.schedule_runs(name))
     expect(recorded, [(run.due, "succeeded") for run in runs])
 
 
@@ -164,7 +164,9 @@ async def queue(client: AsyncClient, name: str) -> None:
     expect(sorted(deliveries), [("bad", "3", 1), ("bad", "3", 2), ("first", "1", 1), ("second", "2", 1)])
     count = await client.get(name)
     expect(count and count.text, "2")
-    letters = [(each.id, each.text, each.error, each.attempts) for each in await jobs.dead_letters()]
+    letters = [
+        (letter.id, letter.text, letter.error, letter.attempts) for letter in await jobs.dead_letters()
+    ]
     expect(letters, [("bad", "3", "it is bad", 2)])
     await jobs.put("4")
     expect((await jobs.stats()).waiting, 1)
@@ -173,14 +175,14 @@ async def queue(client: AsyncClient, name: str) -> None:
 async def main(url: str) -> None:
     run_id = secrets.token_hex(4)
     async with AsyncClient(url, timeout=DEADLINE_S, learn=False) as client:
-        for part in (concurrent_calls, concurrent_threads, lease, lock, view, schedule, queue):
+        for check in (concurrent_calls, concurrent_threads, lease, lock, view, schedule, queue):
             async with asyncio.timeout(DEADLINE_S):
-                await part(client, f"{part.__name__}-{run_id}")
+                await check(client, f"{check.__name__}-{run_id}")
 
-        # Builds differ in how they send a name that a proxy might change.
-        for part in (concurrent_threads, lock):
+        # Builds differ in how they encode a name that a proxy might normalize.
+        for check in (concurrent_threads, lock):
             async with asyncio.timeout(DEADLINE_S):
-                await part(client, f"/{part.__name__}/../{run_id} ?")
+                await check(client, f"/{check.__name__}/../{run_id} ?")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Watch a key with aetcd or etcd3gw: ``LIBRARY KEY URL``. Reports the first word of each value."""
+"""Watch a key with aetcd or etcd3gw, and print each value's first word. Arguments: ``LIBRARY KEY URL``."""
 
 import asyncio
 import sys

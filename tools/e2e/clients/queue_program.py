@@ -1,7 +1,7 @@
-"""A worker or a producer of a queue: ``python queue_program.py URLS work|produce``.
+"""A queue worker or producer: ``python queue_program.py URLS work|produce``.
 
-The client of the last release runs it, too. So it only uses the public API of that release. It runs
-until SIGTERM, and prints a line of JSON for each job that it has put, or has begun.
+It also runs with the last release's client, so it uses only that release's public API. It runs until SIGTERM,
+and prints a JSON line for each job that it enqueues or starts.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ COUNTERS = "sent/{mail}/"
 DELAY_S = 3.0
 PRIORITIES = (0, 100, -100)
 
-# This only turns a hang into a failure. No timeout or TTL may run out on a busy machine.
+# Only a guard against hangs: no timeout or TTL may expire on a busy machine.
 DEADLINE_S = 60.0
 
-# A job takes this long, so one worker rarely gets all jobs that are put together.
+# Job duration: long enough that one worker rarely gets a whole batch.
 _WORK_S = 0.05
 _PAUSE_S = 0.3
 
-# Without this limit, slow workers might never get to the jobs that come last.
+# Without this limit, slow workers might starve the lowest-priority jobs.
 _MOST_WAITING = 10
 
 
@@ -40,7 +40,7 @@ def send(job: Job) -> None:
     report(id=job.id, began_s=time.time(), revision=job.fencing_token)
     time.sleep(_WORK_S)
     if job.json()["fails"] and job.attempt == 1:
-        # The error is raised, so that it has a traceback.
+        # Raise the error to give it a traceback.
         try:
             raise ConnectionError("the mail server is down")
         except ConnectionError as error:
@@ -50,7 +50,7 @@ def send(job: Job) -> None:
 
 
 def produce(client: Client) -> None:
-    """Puts two jobs at a time, with and without a delay for each priority. One of them fails once."""
+    """Enqueue pairs of jobs at each priority, with and without a delay. One job per pair fails once."""
     queue = client.queue(QUEUE)
     signals = list[int]()
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))

@@ -1,4 +1,4 @@
-"""Rust's etcd-client, through its binding etcd-client-py, as ../etcd_clients.py describes it."""
+"""The test client for Rust's etcd-client, via etcd-client-py. See ../etcd_clients.py for the protocol."""
 
 import asyncio
 import sys

@@ -1,11 +1,11 @@
-"""A process of a small shop: ``python shop_program.py ROLE [ARGUMENT...]``.
+"""One process of a small shop application: ``python shop_program.py ROLE [ARGUMENT...]``.
 
-The soak test uses the roles ``web``, ``worker``, ``scheduler`` and ``backup``. Where the cluster is restored
-and sharded, ``cashier``, ``payer`` and ``invoicer`` replace the first three: they tolerate a lost lease.
+The soak test uses the roles ``web``, ``worker``, ``scheduler`` and ``backup``. The restore-and-shard test
+replaces the first three with ``cashier``, ``payer`` and ``invoicer``, which tolerate a lost lease. Any other
+failed call terminates the process or is logged.
 
-The last release runs it, too. It finds the cluster in the usual variables, runs until SIGTERM, and prints
-a line of JSON for each piece of work. Any other call that fails ends the process, or is logged. Its
-keys are a fixed set, so the store doesn't grow.
+The program also runs with the last release. It connects using the standard environment variables, runs until
+SIGTERM, and prints a JSON line for each unit of work. It uses a fixed set of keys, so the store doesn't grow.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ BILLED = "shop/{shop}/billed"
 ARTICLES = 16
 RUN_EVERY_S = 2
 
-# This only turns a hang into a failure. No timeout or TTL may run out on a busy machine.
+# Only a guard against hangs: no timeout or TTL may expire on a busy machine.
 DEADLINE_S = 60.0
 
 # After a restore, the leases in the backup must expire before work can continue.
@@ -47,15 +47,15 @@ SHORT_TTL_S = 10.0
 _ORDER_PAUSE_S = 0.7
 _HEALTH_PAUSE_S = 1.0
 
-# One of this many jobs is delayed, another one fails once, and a third one is slow.
+# Out of this many jobs, one is delayed, one fails once, and one is slow.
 _UNUSUAL = 10
 
-# A worker that waits at the producers' node may get all jobs. During a slow job, the other worker gets some.
+# A worker connected to the producers' node may get every job. Slow jobs give the other worker a chance.
 _SLOW_JOB_S = 2 * _ORDER_PAUSE_S
 
 
 def report(kind: str, **fields: object) -> None:
-    """One write keeps the lines of two threads apart."""
+    """Print a JSON line with a single write, so that output from two threads doesn't interleave."""
     os.write(sys.stdout.fileno(), json.dumps({"kind": kind, **fields}).encode() + b"\n")
 
 
@@ -75,7 +75,7 @@ def keep_reporting_health(client: Client) -> None:
 
 
 def price_setting(client: Client) -> Callable[[], int]:
-    """Return a function that tells the current price."""
+    """Return a getter for the current price."""
     from pydantic import BaseModel  # noqa: PLC0415 - most roles don't need it
 
     from raftkv.settings import LiveSettings  # noqa: PLC0415
@@ -88,7 +88,7 @@ def price_setting(client: Client) -> Callable[[], int]:
 
 
 def web(client: Client) -> None:
-    """Take orders. Only the lock keeps their numbers unique, and the catalog still while it is compared."""
+    """Take orders. Only the lock keeps order numbers unique, and the catalog stable during comparison."""
     signals: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     price = price_setting(client)
@@ -113,7 +113,7 @@ def web(client: Client) -> None:
 
 
 def cashier(client: Client) -> None:
-    """Take orders while holding the lock, and acquire it again when it is lost."""
+    """Take orders while holding the lock, and reacquire the lock if it is lost."""
     signals: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     current_price = price_setting(client)
@@ -133,7 +133,7 @@ def cashier(client: Client) -> None:
 
 
 def invoice(run: Run) -> None:
-    """Stand in for an effect outside of the store, which a restore doesn't undo."""
+    """Simulate an external side effect, which a restore doesn't undo."""
     report("run", due_s=int(run.due.timestamp()))
 
 
@@ -169,7 +169,7 @@ async def scheduler() -> None:
 
 
 def backup(*arguments: str) -> None:
-    """Run ``raftkv backup``. All that it prints goes to its log."""
+    """Run ``raftkv backup`` with stdout redirected to the log (stderr)."""
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
     sys.argv[1:] = ["backup", *arguments]
     runpy.run_module("raftkv", run_name="__main__")

@@ -1,4 +1,4 @@
-"""Adds a page for single keys to ``django_app.py``, and names the worker in each response."""
+"""A wrapper for ``django_app.py`` that adds a single-key endpoint and a header with the worker's PID."""
 
 import os
 from collections.abc import Iterable

@@ -1,1 +1,1 @@
-"""Run a secured cluster and an application for a long time. See docs/internals/soak.md."""
+"""The soak test: a long run of an application on a secured cluster. See docs/internals/soak.md."""

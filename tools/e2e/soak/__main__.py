@@ -1,4 +1,4 @@
-"""The command line of the soak test."""
+"""Command-line entry point for the soak test."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ from tools.e2e.soak.samples import Recording
 from tools.e2e.soak.verdict import violations_of
 from tools.e2e.web_servers import find
 
-# In a shorter run, the events take longer than the pauses between them.
+# In a shorter run, the events would take longer than the interval between them.
 MIN_MINUTES = 4
 
 
 async def run(samples: Path, minutes: float) -> None:
-    # SIGTERM cleans up as Ctrl-C does, so that no process and no mount is left.
+    # Handle SIGTERM like Ctrl-C, so that no processes or mounts are leaked.
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, signal.raise_signal, signal.SIGINT)
     async with AsyncExitStack() as stack:
         await Soak(samples.parent, samples, Periods(minutes), stack).run()
 
 
 def main(arguments: Sequence[str] | None) -> int:
-    parser = make_parser("e2e soak", "Run an application on a secured cluster, with ordinary events.")
+    parser = make_parser("e2e soak", "Run an application on a secured cluster through routine operations.")
     parser.add_argument("--minutes", type=float, default=60, help="how long to run")
     parser.add_argument(
-        "--write", action="store_true", help="if it passes, put its plot and figures in docs/"
+        "--write", action="store_true", help="if the run passes, write its plot and results to docs/"
     )
     parser.add_argument(
-        "--samples", type=Path, metavar="FILE", help="don't run, but judge and plot an earlier run's samples"
+        "--samples", type=Path, metavar="FILE", help="only evaluate and plot an earlier run's samples"
     )
     options = parser.parse_args(arguments)
     if options.minutes < MIN_MINUTES:

@@ -1,4 +1,4 @@
-"""Shows the recording of a run as a plot, and as the text for its page."""
+"""The plot and Markdown summary of a soak run, for its documentation page."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ IMAGE = REPOSITORY / "docs/images/soak.png"
 
 
 def summary(recording: Recording) -> list[str]:
-    """Return the figures of a run that has reached its end, as paragraphs of Markdown."""
+    """Return the results of a completed run as Markdown paragraphs."""
     ending = recording.ending
     assert ending is not None
     figures = ", ".join(f"{count:,} {name}" for name, count in ending.figures.items())
-    counts = Counter(each.name for each in recording.events)
+    counts = Counter(event.name for event in recording.events)
     events = ", ".join(f"{name} ({count})" for name, count in counts.items())
     wraps = ", ".join(f"{name} ({count})" for name, count in wraps_of(recording).items())
     items = [
@@ -32,14 +32,17 @@ def summary(recording: Recording) -> list[str]:
         f"**Events:** {events}.",
         f"**Wraps since the upgrade:** {wraps}.",
     ]
-    rows = [["process", *(each.title for each in RESOURCES)], ["---"] * (1 + len(RESOURCES))]
+    rows = [["process", *(resource.title for resource in RESOURCES)], ["---"] * (1 + len(RESOURCES))]
     for process in ending.lasting:
         rows.append(
-            [process, *(floors_text(floors_of(recording, process, each), each) for each in RESOURCES)]
+            [
+                process,
+                *(floors_text(floors_of(recording, process, resource), resource) for resource in RESOURCES),
+            ]
         )
     return [
         ending.environment,
-        "".join(textwrap.fill(f"- {each}", 100, subsequent_indent="  ") + "\n" for each in items),
+        "".join(textwrap.fill(f"- {item}", 100, subsequent_indent="  ") + "\n" for item in items),
         f"These are the floors of the last {JUDGED_CYCLES} cycles:\n",
         "".join(f"| {' | '.join(row)} |\n" for row in rows),
     ]
@@ -49,14 +52,14 @@ def draw(recording: Recording, path: Path) -> None:
     """Plot each resource. Processes that were restarted after the upgrade get thin lines."""
     plot = pyplot()
     figure, axes = plot.subplots(len(RESOURCES), sharex=True, figsize=(10, 9), layout="constrained")
-    minutes = [each.time_s / 60 for each in recording.samples]
-    processes = sorted({name for each in recording.samples for name in each.usage})
-    lasting = recording.ending.lasting if recording.ending else processes
+    minutes = [sample.time_s / 60 for sample in recording.samples]
+    processes = sorted({name for sample in recording.samples for name in sample.usage})
+    long_lived = recording.ending.lasting if recording.ending else processes
     for axis, resource in zip(axes, RESOURCES, strict=True):
         for process in processes:
-            usages = [each.usage.get(process) for each in recording.samples]
-            values = [getattr(each, resource.field) / resource.unit if each else nan for each in usages]
-            if process in lasting:
+            usages = [sample.usage.get(process) for sample in recording.samples]
+            values = [getattr(usage, resource.field) / resource.unit if usage else nan for usage in usages]
+            if process in long_lived:
                 axis.plot(minutes, values, label=process, linewidth=1.4, zorder=3)
             else:
                 axis.plot(minutes, values, color="0.65", linewidth=0.5)
@@ -68,8 +71,8 @@ def draw(recording: Recording, path: Path) -> None:
         axis.set_ylim(bottom=0)
         axis.yaxis.get_major_locator().set_params(integer=True)
     top = axes[0].secondary_xaxis("top")
-    names = [each.name for each in recording.events]
-    top.set_xticks(_apart([each.time_s / 60 for each in recording.events]), names, rotation=90, fontsize=7)
+    names = [event.name for event in recording.events]
+    top.set_xticks(_apart([event.time_s / 60 for event in recording.events]), names, rotation=90, fontsize=7)
     top.tick_params(length=0)
     axes[-1].set_xlabel("minutes")
     axes[-1].set_xlim(left=0)
@@ -79,10 +82,10 @@ def draw(recording: Recording, path: Path) -> None:
     plot.close(figure)
 
 
-def _apart(places: list[float]) -> list[float]:
-    """Move a label to the left where it would overlap the next one."""
-    gap = max(places, default=0) / 70
-    return list(accumulate(reversed(places), lambda later, place: min(place, later - gap)))[::-1]
+def _apart(positions: list[float]) -> list[float]:
+    """Shift each label left if it would overlap the next one."""
+    gap = max(positions, default=0) / 70
+    return list(accumulate(reversed(positions), lambda later, position: min(position, later - gap)))[::-1]
 
 
 def write_page(recording: Recording, image: Path) -> None:

@@ -1,4 +1,4 @@
-"""The course of a run: the start on the last release, the upgrade, the cycles of events, and the end."""
+"""The phases of a soak run: startup on the last release, upgrade, event cycles, and final checks."""
 
 from __future__ import annotations
 
@@ -32,18 +32,18 @@ from tools.e2e.web_servers import CALLS, metric
 
 CYCLES = 5
 
-# The shop adds more than this to the log.
+# A lower bound on the log growth that the shop causes.
 _LOG_BYTES_PER_S = 2_000
 
-# A node caches this many events of watches.
+# The capacity of a node's watch event cache.
 _CACHED_EVENTS = 4_096
 
-# While the nodes are available, the backup may be this far behind on a busy machine.
+# The maximum backup lag on a busy machine while the nodes are available.
 _MAX_LAG_S = 15
 
 
 class Periods:
-    """The periods of a run, which all follow from its duration. The comments have those of an hour."""
+    """Durations derived from the run's total length. The comments give the values for a one-hour run."""
 
     def __init__(self, minutes: float) -> None:
         self.total_s = 60 * minutes
@@ -52,7 +52,7 @@ class Periods:
         self.old_s = self.total_s / 20
         self.full_disk_s = self.total_s / 240
 
-        # 4 minutes of history, and 7.5 minutes of the backup.
+        # Retention: 4 minutes for history, and 7.5 minutes for the backup.
         self.history_s = round(self.total_s / 15)
         self.backup_s = round(self.total_s / 8)
 
@@ -77,7 +77,7 @@ class Soak:
     """The steps of a run. Each raises ``AssertionError`` if a check fails."""
 
     def __init__(self, directory: Path, samples: Path, periods: Periods, stack: AsyncExitStack) -> None:
-        """The records are added to the file ``samples``. ``stack`` stops all processes at its end."""
+        """Set up a run that appends records to ``samples``. All processes stop when ``stack`` closes."""
         self._old = Build.of_last_release()
         self._new = Build.of_checkout()
         self._samples = samples
@@ -144,7 +144,7 @@ class Soak:
 
     async def _upgrade(self) -> None:
         async def has_new_level() -> bool:
-            return {each["level"] for each in await self._statuses()} == {FEATURE_LEVEL}
+            return {status["level"] for status in await self._statuses()} == {FEATURE_LEVEL}
 
         self._announce("upgrade of the nodes")
         for node in self._cluster.nodes:
@@ -153,20 +153,20 @@ class Soak:
         await self._until(has_new_level, f"the feature level {FEATURE_LEVEL} on all nodes")
         await self._until_working()
 
-        # If a job has failed at a new node and ended at a node of 0.2.0, its failure has stayed behind.
+        # A job that failed on a new node and finished on a 0.2.0 node leaves its failure record behind.
         await self._admin.delete_prefix(f"{QUEUE}failures/")
 
         self._announce("upgrade of the clients")
         for names in (LASTING, DEPLOYED):
             await self._deploy(*names)
 
-        # Two backups may share a directory. That way, no moment is left out.
+        # Two backup processes may share a directory. Overlapping them avoids a gap in coverage.
         old_backup = self._shop.running[BACKUP]
         await self._start_backup(self._new)
         await old_backup.stop()
 
     async def _fill_event_cache(self) -> None:
-        """The shop alone would need most of an hour to fill this cache, which would look like a leak."""
+        """Fill the watch event cache. The shop would take most of an hour, which would look like a leak."""
         writes = [Put(f"filler/{number}", "x" * 200) for number in range(ARTICLES)]
         url = f"{self._site.lasting.url}/v1/watch?prefix=filler/"
         async with self._cluster.session.get(url, headers=access.credentials()) as watch:
@@ -180,7 +180,7 @@ class Soak:
                     seen += b"filler/" in line
 
     async def _run_cycles(self) -> None:
-        """The events are spread evenly over the remaining time. On a slow machine, the run takes longer."""
+        """Run the event cycles, spread evenly over the remaining time. A slow machine may overrun."""
         events: dict[str, Callable[[], Awaitable[None]]] = {
             "full disk": self._fill_disk,
             "restart": self._restart_nodes,
@@ -188,12 +188,12 @@ class Soak:
             "deployment": lambda: self._deploy(*DEPLOYED),
         }
         total_s = self._periods.total_s
-        pause_s = max(total_s - self._now_s, 0.8 * total_s) / (CYCLES * len(events))
+        interval_s = max(total_s - self._now_s, 0.8 * total_s) / (CYCLES * len(events))
         await self._site.lead(self._site.lasting)
         for number in range(1, CYCLES + 1):
             begin_s = self._now_s
             for name, event in events.items():
-                next_s = self._now_s + pause_s
+                next_s = self._now_s + interval_s
                 self._announce(name)
                 await event()
                 await self._until_working()
@@ -210,7 +210,10 @@ class Soak:
             await asyncio.sleep(self._periods.full_disk_s)
 
     async def _restart_nodes(self) -> None:
-        """Each node leads when it is stopped. Afterwards the lasting one leads, which has the most work."""
+        """Restart each of the other nodes while it leads, then return leadership to the long-lived node.
+
+        As the leader, the long-lived node has the most work.
+        """
         for node in self._cluster.others(self._site.lasting):
             await self._site.lead(node)
             await self._site.restart(node, self._new)
@@ -223,33 +226,38 @@ class Soak:
         await self._until_working()
 
     async def _until_working(self) -> None:
-        """Change the setting. Wait until both web servers use it, and all kinds of work have gone on."""
+        """Change the price. Wait until both web servers use it and every kind of work has progressed."""
         shop = self._shop
-        began_s = time.time()
+        started_s = time.time()
         self._price += 1
         await self._admin.put(PRICE, str(self._price))
-        paid = {name: shop.latest(name, "payment") for name in shop.running if name.startswith("worker")}
+        last_payments = {
+            name: shop.latest(name, "payment") for name in shop.running if name.startswith("worker")
+        }
 
-        async def idle() -> list[str]:
+        async def find_stalled() -> list[str]:
             prices = {name: shop.latest(name, "order").get("price") for name in ("web-1", "web-2")}
-            found = [name for name, price in prices.items() if price != self._price]
-            found += [name for name, last in paid.items() if shop.latest(name, "payment") == last]
-            found += [name for name in (*LASTING, *DEPLOYED) if not shop.latest(name, "health")]
-            dues = [shop.latest(name, "run").get("due_s", 0) for name in ("scheduler-1", "scheduler-2")]
-            return found if max(dues) >= began_s else [*found, "the schedule"]
+            stalled = [name for name, price in prices.items() if price != self._price]
+            stalled += [name for name, last in last_payments.items() if shop.latest(name, "payment") == last]
+            stalled += [name for name in (*LASTING, *DEPLOYED) if not shop.latest(name, "health")]
+            due_times = [shop.latest(name, "run").get("due_s", 0) for name in ("scheduler-1", "scheduler-2")]
+            return stalled if max(due_times) >= started_s else [*stalled, "the schedule"]
 
-        await self._shop.until_none(idle, "these don't work")
+        await self._shop.until_none(find_stalled, "these don't work")
 
     async def _check_health(self) -> None:
-        """Check that no warning remains, that nobody has logged an error, and that the proxy is used."""
+        """Check that no warning remains, no process has logged an error, and clients use the proxy."""
 
         async def warnings() -> list[str]:
-            found = list((await self._site.warnings()).values())
+            problems = list((await self._site.warnings()).values())
             for name in (*LASTING, *DEPLOYED):
-                found += [f"{name} retries {each}" for each in self._shop.latest(name, "health")["setbacks"]]
+                problems += [
+                    f"{name} retries {operation}"
+                    for operation in self._shop.latest(name, "health")["setbacks"]
+                ]
             if not await self._backup_metric("raftkv_backup_lag_seconds") < _MAX_LAG_S:
-                found.append("the backup lags")
-            return found
+                problems.append("the backup lags")
+            return problems
 
         await self._shop.until_none(warnings, "warnings remain")
         self._check_logs()
@@ -259,7 +267,7 @@ class Soak:
         periods = await self._backup_periods()
         assert len(periods) == 1, f"the backup has gaps: {periods}"
 
-        # The backup is left out, because it prefers the URLs that the nodes advertise.
+        # Skip the backup, because it prefers the URLs that the nodes advertise.
         for name in (*LASTING, *DEPLOYED):
             ports = connected_ports(self._shop.running[name].process.pid)
             assert ports.isdisjoint(node.port for node in self._cluster.nodes), f"{name} avoids the proxy"
@@ -269,31 +277,31 @@ class Soak:
         self._shop.check_logs()
 
     async def _check_history(self) -> None:
-        """Check that age decides: each node has a change within the retention, and has none beyond it."""
+        """Check time-based retention: each node must retain a recent change and have pruned old ones."""
 
-        def order_of_age(share: float) -> dict[str, Any]:
-            before_s = time.time() - share * self._periods.history_s
-            earlier = (each for each in self._shop.reports("order") if each["time_s"] <= before_s)
-            return max(earlier, key=lambda each: each["number"])
+        def find_order_by_age(retention_factor: float) -> dict[str, Any]:
+            before_s = time.time() - retention_factor * self._periods.history_s
+            earlier = (order for order in self._shop.reports("order") if order["time_s"] <= before_s)
+            return max(earlier, key=lambda order: order["number"])
 
         for node in self._cluster.nodes:
-            young = order_of_age(0.5)
-            reply = await self._cluster.get(node, ORDERS, f"?revision={young['revision']}")
-            assert reply.raw == b"%d" % young["number"], f"{node.name} lacks recent history: {reply.raw!r}"
+            recent = find_order_by_age(0.5)
+            reply = await self._cluster.get(node, ORDERS, f"?revision={recent['revision']}")
+            assert reply.raw == b"%d" % recent["number"], f"{node.name} lacks recent history: {reply.raw!r}"
             oldest = (await self._cluster.running_status(node))["archive"]["after_revision"]
-            assert oldest > order_of_age(2)["revision"], f"{node.name} archives twice its retention"
+            assert oldest > find_order_by_age(2)["revision"], f"{node.name} archives twice its retention"
 
     async def _end(self) -> None:
-        async def unfinished() -> list[str]:
+        async def find_unfinished_jobs() -> list[str]:
             stats = await self._admin.queue(NAME).stats()
             return [str(stats)] if stats.waiting + stats.delayed + stats.running + stats.dead else []
 
         self._say("stop the application, and check its data")
         names = sorted((*LASTING, *DEPLOYED))
-        for name in (each for each in names if not each.startswith("worker")):
+        for name in (process for process in names if not process.startswith("worker")):
             await self._shop.stop(name)
-        await self._shop.until_none(unfinished, "jobs remain")
-        for name in (each for each in names if each.startswith("worker")):
+        await self._shop.until_none(find_unfinished_jobs, "jobs remain")
+        for name in (process for process in names if process.startswith("worker")):
             await self._shop.stop(name)
         await self._shop.stop(BACKUP)
         stored = await _items_of(self._cluster)
@@ -317,10 +325,10 @@ class Soak:
         append(self._samples, Ending(details, [self._site.lasting.name, *LASTING, BACKUP], figures))
 
     async def _check_restore(self, stored: dict[str, dict[str, Any]]) -> None:
-        """The newest moment must give a cluster with the same items, and the oldest must be intact."""
+        """Check that the oldest restore point is intact, and that restoring the latest gives ``stored``."""
         ((first, _),) = await self._backup_periods()
-        moment = datetime.fromtimestamp(first + 1).astimezone()
-        await asyncio.to_thread(backup.verify, self._backups, moment=moment)
+        oldest_point = datetime.fromtimestamp(first + 1).astimezone()
+        await asyncio.to_thread(backup.verify, self._backups, moment=oldest_point)
         directory = self._site.directory / "restored"
         directory.mkdir()
         restored = self._site.plan_cluster(directory)
@@ -331,13 +339,13 @@ class Soak:
             )
             node.start()
         await restored.leader()
-        found = await _items_of(restored)
-        wrong = sorted(key for key in found.keys() | stored.keys() if found.get(key) != stored.get(key))
+        actual = await _items_of(restored)
+        wrong = sorted(key for key in actual.keys() | stored.keys() if actual.get(key) != stored.get(key))
         assert not wrong, f"these keys differ in the restored cluster: {wrong}"
         check_logs(restored)
 
     async def _keep_sampling(self) -> None:
-        """This also ends the run as soon as a client fails, or a node ends without being asked to."""
+        """Record samples until cancelled. Fail as soon as a client fails or a node exits unexpectedly."""
         while True:
             self._shop.check_running()
             pids = {name: program.process.pid for name, program in self._shop.running.items()}
@@ -349,25 +357,25 @@ class Soak:
             await asyncio.sleep(self._periods.sample_s)
 
     async def _kept(self) -> dict[str, tuple[float, float]]:
-        """Return the revisions of each history, the files of each log, and the moments of the backup."""
-        kept: dict[str, tuple[float, float]] = {}
+        """Return the retained ranges of history revisions, log segment numbers and backup timestamps."""
+        retained: dict[str, tuple[float, float]] = {}
         for node in self._cluster.nodes:
             status = await self._cluster.status(node)
             if status and status.get("archive"):
-                kept[f"history of {node.name}"] = status["archive"]["after_revision"], status["revision"]
+                retained[f"history of {node.name}"] = status["archive"]["after_revision"], status["revision"]
             if numbers := _log_numbers(node):
-                kept[f"log of {node.name}"] = min(numbers), max(numbers)
+                retained[f"log of {node.name}"] = min(numbers), max(numbers)
         if periods := await self._backup_periods():
-            kept["backup"] = periods[0][0], periods[-1][1]
-        return kept
+            retained["backup"] = periods[0][0], periods[-1][1]
+        return retained
 
     async def _backup_periods(self) -> list[tuple[float, float]]:
-        """Return the first and the last moment of each period that can be restored, in Unix time."""
+        """Return the start and end of each restorable period, in Unix time."""
         periods = (await asyncio.to_thread(backup.moments, self._backups))["periods"]
-        return [(_unix_time(each["first"]), _unix_time(each["last"])) for each in periods]
+        return [(_unix_time(period["first"]), _unix_time(period["last"])) for period in periods]
 
     async def _backup_metric(self, name: str) -> float:
-        """Return NaN if the backup doesn't serve its metrics yet."""
+        """Return a metric of the backup process, or NaN if it isn't serving metrics yet."""
         with suppress(aiohttp.ClientConnectorError):
             async with self._cluster.session.get(self._backup_metrics) as response:
                 return metric_in(await response.text(), name)
@@ -376,9 +384,9 @@ class Soak:
     async def _statuses(self) -> list[dict[str, Any]]:
         return [await self._cluster.running_status(node) for node in self._cluster.nodes]
 
-    async def _until(self, condition: Callable[[], Awaitable[bool]], what: str) -> None:
+    async def _until(self, condition: Callable[[], Awaitable[bool]], description: str) -> None:
         async def missing() -> list[str]:
-            return [] if await condition() else [what]
+            return [] if await condition() else [description]
 
         await self._shop.until_none(missing, "this is missing")
 
@@ -386,14 +394,14 @@ class Soak:
 async def _items_of(cluster: Cluster) -> dict[str, dict[str, Any]]:
     """Return all items, which must be the same on all nodes.
 
-    The names of workers are left out, because their leases may expire at any time.
+    Worker registrations are excluded, because their leases may expire at any time.
     """
-    found = [await cluster.items(node, "") for node in cluster.nodes]
+    items_per_node = [await cluster.items(node, "") for node in cluster.nodes]
     first, *others = [
         {key: item for key, item in items.items() if not key.startswith(f"{QUEUE}workers/")}
-        for items in found
+        for items in items_per_node
     ]
-    assert all(each == first for each in others), "the nodes have different items"
+    assert all(items == first for items in others), "the nodes have different items"
     return first
 
 
@@ -401,5 +409,5 @@ def _log_numbers(node: Node) -> list[int]:
     return [int(path.name.split("-")[1]) for path in node.data_dir.glob("wal-*.log")]
 
 
-def _unix_time(moment: str) -> float:
-    return datetime.fromisoformat(moment).timestamp()
+def _unix_time(timestamp: str) -> float:
+    return datetime.fromisoformat(timestamp).timestamp()

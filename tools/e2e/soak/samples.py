@@ -1,6 +1,6 @@
-"""What a run measures, and the file that keeps it: one line of JSON for each record.
+"""The measurements of a soak run, and their storage as JSON Lines.
 
-Times are in seconds since the run began.
+Times are in seconds since the start of the run.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import msgspec
 
 
 class Usage(msgspec.Struct):
-    """What a process uses. Its memory leaves out mapped files, which the kernel drops as it likes."""
+    """A process's resource usage. Memory excludes mapped files, which the kernel may evict at any time."""
 
     pid: int
     memory_bytes: int
@@ -24,7 +24,7 @@ class Usage(msgspec.Struct):
 
 
 class Sample(msgspec.Struct, tag="sample"):
-    """``kept`` has the oldest and the newest position of everything that wraps around, by its name."""
+    """One measurement. ``kept`` has the oldest and newest position of each history, log and backup."""
 
     time_s: float
     usage: dict[str, Usage]
@@ -37,14 +37,14 @@ class Event(msgspec.Struct, tag="event"):
 
 
 class Cycle(msgspec.Struct, tag="cycle"):
-    """A period after the upgrade, in which each ordinary event has happened once."""
+    """A period after the upgrade in which each routine event occurs once."""
 
     begin_s: float
     end_s: float
 
 
 class Ending(msgspec.Struct, tag="ending"):
-    """Only a run in which all checks of the data have passed has this record.
+    """The final record, written only if all data checks have passed.
 
     ``lasting`` names the processes that must have run from the upgrade to the end.
     """
@@ -59,7 +59,7 @@ Record = Sample | Event | Cycle | Ending
 
 @dataclass
 class Recording:
-    """The records of a run, in their order."""
+    """The records of a run, in chronological order."""
 
     samples: list[Sample] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
@@ -82,7 +82,7 @@ class Recording:
         return recording
 
     def during(self, begin_s: float, end_s: float) -> list[Sample]:
-        return [each for each in self.samples if begin_s <= each.time_s < end_s]
+        return [sample for sample in self.samples if begin_s <= sample.time_s < end_s]
 
 
 def append(path: Path, record: Record) -> None:
@@ -100,7 +100,7 @@ def open_files(pid: int) -> list[str]:
 
 
 def usage_of(pid: int) -> Usage | None:
-    """Return None if the process has ended."""
+    """Read a process's resource usage from /proc. Return None if the process has exited."""
     try:
         files = open_files(pid)
         lines = Path(f"/proc/{pid}/status").read_text().splitlines()
@@ -110,12 +110,12 @@ def usage_of(pid: int) -> Usage | None:
     if "RssAnon" not in status:
         return None
     memory_kib = int(status["RssAnon"][0]) + int(status["VmSwap"][0])
-    sockets = sum(each.startswith("socket:") for each in files)
+    sockets = sum(target.startswith("socket:") for target in files)
     return Usage(pid, memory_kib * 1024, len(files) - sockets, sockets, int(status["Threads"][0]))
 
 
 def connected_ports(pid: int) -> set[int]:
-    """Return the ports at the other ends of a process's TCP connections."""
+    """Return the remote ports of a process's TCP connections."""
     files = set(open_files(pid))
     rows = [line.split() for line in Path(f"/proc/{pid}/net/tcp").read_text().splitlines()[1:]]
     return {int(row[2].partition(":")[2], 16) for row in rows if f"socket:[{row[9]}]" in files}

@@ -1,4 +1,4 @@
-"""The application of a run: the processes of ``shop_program.py``, and the checks of what they have done."""
+"""The soak test's application: ``shop_program.py`` processes, and checks of their results."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tools.e2e.queue_upgrade import Program
 
 ROLES = ("web", "worker", "scheduler")
 
-# The first process of each role lasts from the upgrade to the end. Deployments replace the second.
+# The first process of each role runs from the upgrade to the end. Deployments replace the second.
 LASTING = tuple(f"{role}-1" for role in ROLES)
 DEPLOYED = tuple(f"{role}-2" for role in ROLES)
 BACKUP = "backup"
@@ -43,10 +43,14 @@ Report = dict[str, Any]
 
 
 class Shop:
-    """``running`` has the current process of each name. Checks raise ``AssertionError``."""
+    """The shop's processes. ``running`` has the current ones by name. Checks raise ``AssertionError``."""
 
     def __init__(self, directory: Path, variables: Mapping[str, str], stack: AsyncExitStack) -> None:
-        """``variables`` tell the processes how to reach the cluster. ``stack`` kills them at its end."""
+        """Set up the shop.
+
+        ``variables`` are environment variables with the connection settings. The processes are killed when
+        ``stack`` closes.
+        """
         self._directory = directory
         self._variables = variables
         self._stack = stack
@@ -55,9 +59,9 @@ class Shop:
         self.running: dict[str, Program] = {}
 
     async def create_users(self, admin: AsyncClient) -> None:
-        """Only the backup is an administrator."""
+        """Create a user for the shop and one for the backup. Only the latter is an administrator."""
         prefixes = (shop_program.SETTINGS, f"{NAME}/", QUEUE, f"schedules/{{{NAME}}}/")
-        permissions = [Permission(("read", "write", "watch"), prefix=each) for each in prefixes]
+        permissions = [Permission(("read", "write", "watch"), prefix=prefix) for prefix in prefixes]
         permissions.append(Permission(("read", "write", "watch"), key=NAME))
         for user, granted in ((NAME, permissions), (BACKUP, [Permission(("admin",))])):
             await admin.roles.set(user, granted)
@@ -67,7 +71,7 @@ class Shop:
             self._tokens[user] = token
 
     async def start(self, name: str, build: Build, arguments: Sequence[str] = ()) -> Program:
-        """Start a process, which takes the place of an earlier one in ``running``."""
+        """Start a process, which replaces any entry with the same name in ``running``."""
         role = name.partition("-")[0]
         log = self._directory / f"{name}.{len(self._started)}.log"
         token = self._tokens[BACKUP if role == BACKUP else NAME]
@@ -88,16 +92,18 @@ class Shop:
         for program in self.running.values():
             program.check()
 
-    async def until_none(self, problems: Callable[[], Awaitable[list[str]]], what: str) -> None:
-        """Wait until there are no ``problems``. Unlike ``until``, this asks rarely, and names those left."""
+    async def until_none(self, problems: Callable[[], Awaitable[list[str]]], description: str) -> None:
+        """Wait until ``problems`` returns none. Unlike ``until``, poll slowly and list them on timeout."""
         deadline_s = time.monotonic() + DEADLINE_S
         while remaining := await problems():
             self.check_running()
-            assert time.monotonic() < deadline_s, f"after {DEADLINE_S:g} s, {what}: {'; '.join(remaining)}"
+            assert time.monotonic() < deadline_s, (
+                f"after {DEADLINE_S:g} s, {description}: {'; '.join(remaining)}"
+            )
             await asyncio.sleep(_POLL_S)
 
     def check_logs(self) -> None:
-        """A process may warn of an outage, but may log no error."""
+        """Check that no process has logged an error. Warnings about outages are allowed."""
         for program in self._started:
             text = program.log.read_text()
             has_error = any(line.startswith(("ERROR", "CRITICAL", "Traceback")) for line in text.splitlines())
@@ -105,31 +111,31 @@ class Shop:
 
     def latest(self, name: str, kind: str) -> Report:
         """Return the last report of this kind from a running process, or ``{}``."""
-        return next((each for each in reversed(self.running[name].reports) if each["kind"] == kind), {})
+        return next((report for report in reversed(self.running[name].reports) if report["kind"] == kind), {})
 
     def reports(self, kind: str) -> list[Report]:
-        return [each for program in self._started for each in program.reports if each["kind"] == kind]
+        return [report for program in self._started for report in program.reports if report["kind"] == kind]
 
     def check_data(self, stored: Mapping[str, str]) -> None:
-        """Check that all work was done once, and that ``stored`` has its result. No process may work now."""
-        orders = sorted(self.reports("order"), key=lambda each: each["number"])
+        """Check that all work was done exactly once and matches ``stored``. All work must have stopped."""
+        orders = sorted(self.reports("order"), key=lambda order: order["number"])
         numbers = range(1, len(orders) + 1)
-        _check_once("orders", [each["number"] for each in orders], numbers)
-        _check_once("payments", [each["number"] for each in self.reports("payment")], numbers)
-        dues = [each["due_s"] for each in self.reports("run")]
-        _check_once("scheduled runs", dues, range(min(dues), max(dues) + 1, RUN_EVERY_S))
+        _check_once("orders", [order["number"] for order in orders], numbers)
+        _check_once("payments", [payment["number"] for payment in self.reports("payment")], numbers)
+        due_times = [run["due_s"] for run in self.reports("run")]
+        _check_once("scheduled runs", due_times, range(min(due_times), max(due_times) + 1, RUN_EVERY_S))
 
-        wanted = {f"{CATALOG}{each['number'] % ARTICLES}": each["article"] for each in orders}
-        revenue = sum(each["amount"] for each in orders)
-        totals = {ORDERS: len(orders), PAYMENTS: len(orders), REVENUE: revenue, RUNS: len(dues)}
-        wanted |= {key: str(total) for key, total in totals.items()}
-        found = {key: value for key, value in stored.items() if key.startswith((f"{NAME}/", "queues/"))}
-        wrong = {key: (found.get(key), wanted.get(key)) for key, _ in found.items() ^ wanted.items()}
+        expected = {f"{CATALOG}{order['number'] % ARTICLES}": order["article"] for order in orders}
+        revenue = sum(order["amount"] for order in orders)
+        totals = {ORDERS: len(orders), PAYMENTS: len(orders), REVENUE: revenue, RUNS: len(due_times)}
+        expected |= {key: str(total) for key, total in totals.items()}
+        actual = {key: value for key, value in stored.items() if key.startswith((f"{NAME}/", "queues/"))}
+        wrong = {key: (actual.get(key), expected.get(key)) for key, _ in actual.items() ^ expected.items()}
         assert not wrong, f"these keys have the first value instead of the second: {wrong}"
 
 
-def _check_once(what: str, found: Sequence[int], wanted: range) -> None:
-    missing = Counter(wanted) - Counter(found)
-    extra = Counter(found) - Counter(wanted)
-    assert not missing, f"these {what} are missing: {list(missing)[:10]}"
-    assert not extra, f"these {what} have happened too often: {list(extra)[:10]}"
+def _check_once(label: str, actual: Sequence[int], expected: range) -> None:
+    missing = Counter(expected) - Counter(actual)
+    extra = Counter(actual) - Counter(expected)
+    assert not missing, f"these {label} are missing: {list(missing)[:10]}"
+    assert not extra, f"these {label} have happened too often: {list(extra)[:10]}"

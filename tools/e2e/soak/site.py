@@ -1,4 +1,4 @@
-"""What the application runs on: three secured nodes behind nginx, and what an operator does to them."""
+"""The soak test's infrastructure: three secured nodes behind nginx, and operator actions on them."""
 
 from __future__ import annotations
 
@@ -27,15 +27,22 @@ _SMALL_DISK = "96m"
 
 
 class Site:
-    """The node ``lasting`` is only restarted for the upgrade, and has a disk that can be filled."""
+    """Three secured nodes behind nginx.
+
+    The long-lived node is restarted only for the upgrade, and has a small disk that can be filled.
+    """
 
     def __init__(self, directory: Path, options: Sequence[str], stack: AsyncExitStack) -> None:
-        """This starts nothing. ``stack`` stops all at its end. Raises ``RunError`` if it can't mount."""
+        """Prepare the deployment without starting it. Everything stops when ``stack`` closes.
+
+        Raises:
+            RunError: The small disk can't be mounted.
+        """
         self.directory = directory
         self._stack = stack
         self._disk = directory / "small-disk"
-        if why := mount_tmpfs(self._disk, _SMALL_DISK):
-            raise RunError(why)
+        if mount_error := mount_tmpfs(self._disk, _SMALL_DISK):
+            raise RunError(mount_error)
         stack.callback(unmount, self._disk)
         stack.callback(shutil.copytree, self._disk, directory / "small-disk-copy")
         self._certificates = stack.enter_context(Certificates(directory, ()))
@@ -69,7 +76,7 @@ class Site:
         await self._start_proxy()
 
     async def _start_proxy(self) -> None:
-        """Start nginx with our example, and with TLS on both sides."""
+        """Start nginx with the example configuration, and TLS to both clients and nodes."""
         certificate, key, ca = self._certificates.files
         server = example_server(upstream_of(self.cluster, self.port))
         server = server.replace(f":{self.port};", f":{self.port} ssl;")
@@ -96,43 +103,43 @@ class Site:
         await self.cluster.caught_up(node)
 
     async def lead(self, node: Node) -> None:
-        async def transferred() -> bool:
+        async def try_transfer() -> bool:
             reply = await self.cluster.request("POST", node, "/v1/cluster/leader", json={"id": node.name})
             return reply.status == 200
 
-        await self.cluster.until(transferred, f"the transfer of leadership to {node.name}")
+        await self.cluster.until(try_transfer, f"the transfer of leadership to {node.name}")
 
     async def renew_certificate(self) -> None:
-        """Replace the files, and wait until all ports show the new certificate. nginx needs a restart."""
+        """Renew the certificate, restart nginx to load it, and wait until all ports serve it."""
         self._certificates.renew()
-        wanted = ssl.PEM_cert_to_DER_cert(self._certificates.files[0].read_text())
+        expected = ssl.PEM_cert_to_DER_cert(self._certificates.files[0].read_text())
         self._proxy.close()
         await self._start_proxy()
 
-        async def is_shown() -> bool:
+        async def is_served() -> bool:
             ports = (self.port, *(node.port for node in self.cluster.nodes))
             await asyncio.sleep(0.5)
-            shown = [await asyncio.to_thread(ssl.get_server_certificate, (HOST, port)) for port in ports]
-            return set(map(ssl.PEM_cert_to_DER_cert, shown)) == {wanted}
+            served = [await asyncio.to_thread(ssl.get_server_certificate, (HOST, port)) for port in ports]
+            return set(map(ssl.PEM_cert_to_DER_cert, served)) == {expected}
 
-        await self.cluster.until(is_shown, "the new certificate on all ports")
+        await self.cluster.until(is_served, "the new certificate on all ports")
 
     @asynccontextmanager
     async def full_disk(self) -> AsyncIterator[None]:
-        """The block begins when the lasting node warns of its full disk."""
+        """Keep the long-lived node's disk full during the block, which starts once the node warns."""
 
-        async def is_noticed() -> bool:
+        async def has_warning() -> bool:
             return f"{self.lasting.name}/disk_full" in await self.warnings()
 
         filler = self._disk / "other-data"
         try:
             await asyncio.to_thread(fill_disk, filler)
-            await self.cluster.until(is_noticed, "the warning of the full disk")
+            await self.cluster.until(has_warning, "the warning of the full disk")
             yield
         finally:
             filler.unlink()
 
     async def warnings(self) -> dict[str, str]:
-        """Return the warnings of all nodes, by their names."""
+        """Return the warnings of all nodes, keyed by warning name."""
         statuses = [await self.cluster.running_status(node) for node in self.cluster.nodes]
-        return {name: text for each in statuses for name, text in each["warnings"].items()}
+        return {name: text for status in statuses for name, text in status["warnings"].items()}

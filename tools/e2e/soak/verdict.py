@@ -1,7 +1,8 @@
-"""Judges the samples of a run: whether the processes have stopped growing, and whether the limits were hit.
+"""Pass criteria for a soak run: resource usage has stopped growing, and retention limits were reached.
 
-All cycles have the same load and the same events. So a leak raises a process's usage in each of them, while
-a cache or a pool raises it once. Bursts only add to the usage, so a cycle counts with its floor.
+All cycles have the same load and events, so a leak increases a process's usage in every cycle, whereas a
+cache or pool increases it only once. Bursts only add to the usage, so each cycle is represented by its floor:
+the lower quartile of its samples.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import NamedTuple
 
 from tools.e2e.soak.samples import Recording
 
-# The earlier cycles are for warming up.
+# Earlier cycles are warm-up.
 JUDGED_CYCLES = 3
 
 MIN_WRAPS = 3
@@ -20,10 +21,10 @@ MIN_SAMPLES = 10
 
 
 class Resource(NamedTuple):
-    """A field of ``Usage``, which is shown in multiples of ``unit``.
+    """A field of ``Usage`` with its growth tolerances, displayed in multiples of ``unit``.
 
-    A floor may rise by ``noise`` in each cycle, and by ``step`` in the last one alone. If ``is_relative``,
-    both are shares of the first floor.
+    The floor may rise by ``noise`` in every cycle, and by ``step`` in the last cycle alone. If
+    ``is_relative``, both are fractions of the first floor.
     """
 
     field: str
@@ -44,32 +45,32 @@ RESOURCES = MEMORY, FILES, SOCKETS, THREADS = (
 
 
 def floor(values: Iterable[float]) -> float:
-    """Return the lower quartile. Unlike the minimum, it ignores a moment without connections."""
+    """Return the lower quartile. Unlike the minimum, it ignores brief dips, such as in connections."""
     ordered = sorted(values)
     return ordered[len(ordered) // 4]
 
 
 def is_growing(floors: Sequence[float], resource: Resource) -> bool:
-    """Whether the floors of successive cycles rise each time, or rise steeply at the end."""
+    """Return whether the floor rises in every cycle, or steeply in the last one."""
     scale = floors[0] if resource.is_relative else 1
     rises = [(later - earlier) / scale for earlier, later in pairwise(floors)]
     return min(rises) > resource.noise or rises[-1] > resource.step
 
 
 def floors_of(recording: Recording, process: str, resource: Resource) -> list[float]:
-    """Return the floor of each judged cycle, in the resource's unit."""
-    cycles = [recording.during(each.begin_s, each.end_s) for each in recording.cycles[-JUDGED_CYCLES:]]
+    """Return the floor of each evaluated cycle, in the resource's unit."""
+    cycles = [recording.during(cycle.begin_s, cycle.end_s) for cycle in recording.cycles[-JUDGED_CYCLES:]]
     return [
-        floor(getattr(each.usage[process], resource.field) for each in samples) / resource.unit
+        floor(getattr(sample.usage[process], resource.field) for sample in samples) / resource.unit
         for samples in cycles
     ]
 
 
-def count_wraps(kept: Iterable[tuple[float, float]]) -> int:
-    """Count how often all that was kept has been replaced, from pairs of the oldest and newest position."""
+def count_wraps(retained_ranges: Iterable[tuple[float, float]]) -> int:
+    """Count how often the retained data was completely replaced, given (oldest, newest) positions."""
     wraps = 0
     mark = None
-    for oldest, newest in kept:
+    for oldest, newest in retained_ranges:
         if mark is None:
             mark = newest
         elif oldest > mark:
@@ -79,17 +80,19 @@ def count_wraps(kept: Iterable[tuple[float, float]]) -> int:
 
 
 def wraps_of(recording: Recording) -> dict[str, int]:
-    """Count the wraps since the upgrade, by the name of what wraps."""
+    """Count the wraparounds of each history, log and backup since the upgrade."""
     samples = recording.during(recording.cycles[0].begin_s, recording.cycles[-1].end_s)
-    names = sorted({name for each in recording.samples for name in each.kept})
-    return {name: count_wraps(each.kept[name] for each in samples if name in each.kept) for name in names}
+    names = sorted({name for sample in recording.samples for name in sample.kept})
+    return {
+        name: count_wraps(sample.kept[name] for sample in samples if name in sample.kept) for name in names
+    }
 
 
 def violations_of(recording: Recording) -> Iterator[str]:
     if recording.ending is None:
         yield "the run has not reached its end"
         return
-    cycles = [recording.during(each.begin_s, each.end_s) for each in recording.cycles]
+    cycles = [recording.during(cycle.begin_s, cycle.end_s) for cycle in recording.cycles]
     if len(cycles) < JUDGED_CYCLES or min(map(len, cycles)) < MIN_SAMPLES:
         yield "the run has too few samples"
         return
@@ -97,8 +100,8 @@ def violations_of(recording: Recording) -> Iterator[str]:
         if wraps < MIN_WRAPS:
             yield f"the {name} has wrapped around {wraps} times, but {MIN_WRAPS} are needed"
     for process in recording.ending.lasting:
-        usages = [each.usage.get(process) for samples in cycles for each in samples]
-        if None in usages or len({each.pid for each in usages if each}) > 1:
+        usages = [sample.usage.get(process) for samples in cycles for sample in samples]
+        if None in usages or len({usage.pid for usage in usages if usage}) > 1:
             yield f"{process} has not run from the upgrade to the end"
             continue
         for resource in RESOURCES:
@@ -108,4 +111,4 @@ def violations_of(recording: Recording) -> Iterator[str]:
 
 
 def floors_text(floors: Sequence[float], resource: Resource) -> str:
-    return ", ".join(f"{each:.1f}" if resource.is_relative else f"{each:g}" for each in floors)
+    return ", ".join(f"{value:.1f}" if resource.is_relative else f"{value:g}" for value in floors)

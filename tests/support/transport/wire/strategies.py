@@ -1,4 +1,4 @@
-"""Hypothesis strategies of everything that travels."""
+"""Hypothesis strategies for the messages and values of the peer protocol."""
 
 from __future__ import annotations
 
@@ -40,23 +40,33 @@ few_names = st.sampled_from(["n1", "n2", "n3", "n4", "n5", "A.b_c-9" * 9])
 
 @st.composite
 def memberships(draw: st.DrawFn, ids: st.SearchStrategy[str] = few_names) -> Membership:
-    """Any that there may be: joint or not, with learners and some addresses."""
+    """Draw a valid membership, which may be joint and may have learners, addresses and incarnations."""
     nodes = ids.map(NodeId)
     voters = draw(st.sets(nodes, max_size=5))
     outgoing = draw(st.sets(nodes, max_size=5)) if voters else set()
-    learning = draw(st.sets(nodes, max_size=3)) - voters - outgoing
+    learner_ids = draw(st.sets(nodes, max_size=3)) - voters - outgoing
     learners = []
-    for each in sorted(learning):
+    for node in sorted(learner_ids):
         replaces = draw(st.none() | nodes)
-        learners.append(Learner(each, draw(st.booleans()), None if replaces == each else replaces))
-    known = draw(st.dictionaries(nodes, addresses, max_size=4))
-    started = draw(st.dictionaries(nodes, runs, max_size=4))
+        learners.append(Learner(node, draw(st.booleans()), None if replaces == node else replaces))
+    node_addresses = draw(st.dictionaries(nodes, addresses, max_size=4))
+    node_incarnations = draw(st.dictionaries(nodes, runs, max_size=4))
     return Membership(
         tuple(sorted(voters)),
         tuple(sorted(outgoing)),
         tuple(learners),
-        tuple(sorted((each, known[each]) for each in known if each in voters | outgoing | learning)),
-        tuple((each, started[each]) for each in sorted(started) if each in voters | outgoing | learning),
+        tuple(
+            sorted(
+                (node, node_addresses[node])
+                for node in node_addresses
+                if node in voters | outgoing | learner_ids
+            )
+        ),
+        tuple(
+            (node, node_incarnations[node])
+            for node in sorted(node_incarnations)
+            if node in voters | outgoing | learner_ids
+        ),
         draw(st.sampled_from([(), ("0123456789abcdef",), ("0123456789abcdef", "fedcba9876543210")])),
     )
 
@@ -72,21 +82,21 @@ def changes(draw: st.DrawFn) -> MembershipChange:
     node = NodeId(draw(few_names))
     address = draw(addresses)
     replaces = draw(st.none() | few_names.map(NodeId))
-    kinds: list[MembershipChange] = [
+    choices: list[MembershipChange] = [
         AddLearner(node, address, draw(st.booleans()), replaces),
         PromoteLearner(node),
         RemoveMember(node),
         UpdateAddress(node, address),
         RegisterIncarnation(node, address, draw(runs)),
     ]
-    return draw(st.sampled_from(kinds))
+    return draw(st.sampled_from(choices))
 
 
 @st.composite
 def promises(draw: st.DrawFn) -> m.Promise:
     append = draw(append_entries())
-    heard = draw(numbers), draw(numbers)
-    return m.Promise(True, *heard, append.prev_log_index, append.prev_log_term, append.entries)
+    vote_fields = draw(numbers), draw(numbers)
+    return m.Promise(True, *vote_fields, append.prev_log_index, append.prev_log_term, append.entries)
 
 
 @st.composite
@@ -139,7 +149,7 @@ messages: st.SearchStrategy[Any] = st.one_of(
 def _envelopes(draw: st.DrawFn) -> m.Envelope:
     message = draw(messages)
     entries = message.entries if isinstance(message, m.AppendEntries | m.Promise) else ()
-    term = max([draw(numbers), *(entry.term for entry in entries)])  # a leader has no entries of the future
+    term = max([draw(numbers), *(entry.term for entry in entries)])  # no entry is from a future term
     sender = draw(names)
     receiver = draw(names)
     return m.Envelope(NodeId(sender), NodeId(receiver), Term(term), message)
@@ -157,7 +167,7 @@ json_values: st.SearchStrategy[Any] = st.recursive(
     max_leaves=10,
 )
 
-# What msgpack can say, of any shape: mostly near a frame's, so that the deeper checks are reached too.
+# Arbitrary msgpack values. Most resemble a frame, so that they also reach the deeper validation checks.
 packable: st.SearchStrategy[Any] = st.recursive(
     st.none()
     | st.booleans()
